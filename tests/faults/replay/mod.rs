@@ -11,7 +11,7 @@ mod join;
 mod lease_model;
 mod leases;
 mod matching;
-#[path = "../../registry_support/naive.rs"]
+#[path = "../../registry/support/naive.rs"]
 #[allow(
     clippy::unwrap_used,
     clippy::expect_used,

@@ -16,7 +16,7 @@ use roster::{
 
 use super::{Verdict, input::Input, sample};
 
-#[path = "../../registry_support/naive.rs"]
+#[path = "../../registry/support/naive.rs"]
 #[allow(
     dead_code,
     unreachable_pub,

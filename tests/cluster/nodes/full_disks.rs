@@ -1,17 +1,9 @@
 //! Tests of writes while disks are full.
 
-use roster::{
-    model::RequestId,
-    node::NodeError,
-    raft::{DiskSpace, Role},
-    registry::{Command, Request},
-    watch::HubLimits,
-};
+use roster::{model::RequestId, node::NodeError, raft::{DiskSpace, Role}, registry::{Command, Request}, watch::HubLimits};
 
-use crate::{
-    harness::{TIMEOUT, deadline_in, put, registered, run_test},
-    raft_harness::eventually,
-};
+use super::harness::{TIMEOUT, deadline_in, put, registered, run_test};
+use crate::harness::eventually;
 
 #[test]
 fn exhausted_leader_forwards_writes_to_its_successor() {

@@ -1,20 +1,12 @@
 //! Tests that the id of a watch on a WatchMany stream is free as soon as its end has been reported.
 
-use roster::{
-    watch::HubLimits,
-    wire::v1::{
-        CancelWatch, CreateWatch, WatchManyRequest, WatchRequest, WatchResponse, watch_many_request::Request,
-        watch_response::Kind,
-    },
-};
+use roster::{watch::HubLimits, wire::v1::{CancelWatch, CreateWatch, WatchManyRequest, WatchRequest, WatchResponse, watch_many_request::Request, watch_response::Kind}};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::{
-    harness::{Nodes, put, registry, run_test},
-    support::{next, of},
-};
+use super::harness::{Nodes, put, registry, run_test};
+use crate::support::{next, of};
 
 /// The number of attempts. The node learns of the new watch and of the old one's end at about the same time, and the
 /// order must not matter.

@@ -5,11 +5,11 @@
 //! [`check`] receives the tree as a map from path to text. [`source_tree_follows_the_rules`] checks the real tree. The tests in
 //! `tidy/violations.rs` check a small tree with one violation of each rule. `tidy/plan.rs` contains the import rules.
 
-#[path = "tidy/plan.rs"]
+mod descriptor;
 mod plan;
-#[path = "tidy/source.rs"]
+mod released_binary;
+mod reliability;
 mod source;
-#[path = "tidy/violations.rs"]
 mod violations;
 
 use std::{
@@ -257,7 +257,7 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
         };
         for module in &source_of(sources, path).modules {
             let candidates = match &module.at {
-                Some(at) => vec![format!("{folder}/{at}")],
+                Some(at) => vec![resolve(folder, at)],
                 None => {
                     let path = module
                         .inside
@@ -278,6 +278,14 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
     let lost = sources.keys().filter(|path| !reached.contains(*path));
     lost.map(|path| format!("{path}: no `mod` declares this file"))
         .collect()
+}
+
+/// Joins a folder and a relative path, which may begin with `..`.
+fn resolve(folder: &str, path: &str) -> String {
+    match (path.strip_prefix("../"), folder.rsplit_once('/')) {
+        (Some(rest), Some((parent, _))) => resolve(parent, rest),
+        _ => format!("{folder}/{path}"),
+    }
 }
 
 fn source_of<'a>(sources: &'a BTreeMap<&str, Source>, path: &str) -> &'a Source {

@@ -1,6 +1,5 @@
 //! Code that the tests of the state machine and of the lease clock share.
-#![allow(dead_code, unreachable_pub, reason = "each test uses a part of this module")]
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
+#![allow(unreachable_pub, reason = "the fuzz targets include `naive.rs`, too")]
 
 pub mod cluster;
 pub mod entries;

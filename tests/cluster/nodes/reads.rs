@@ -2,16 +2,11 @@
 
 use std::time::Duration;
 
-use roster::{
-    node::{NodeError, ReadOptions},
-    watch::HubLimits,
-};
+use roster::{node::{NodeError, ReadOptions}, watch::HubLimits};
 use tokio::time::Instant;
 
-use crate::{
-    harness::{Nodes, TIMEOUT, deadline_in, run_test},
-    raft_harness::eventually,
-};
+use super::harness::{Nodes, TIMEOUT, deadline_in, run_test};
+use crate::harness::eventually;
 
 /// The deadline of the read. It is shorter than the timeout of a read index request, which is 1 s plus 0.5 s of grace
 /// on the forward stream.

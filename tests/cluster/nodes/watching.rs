@@ -8,18 +8,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::FutureExt as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{
-    node::Node,
-    service::Api,
-    watch::HubLimits,
-    wire::v1::{WatchRequest, WatchResponse, registry_client::RegistryClient, watch_response::Kind},
-};
+use roster::{node::Node, service::Api, watch::HubLimits, wire::v1::{WatchRequest, WatchResponse, registry_client::RegistryClient, watch_response::Kind}};
 use tonic::Streaming;
 
-use crate::{
-    harness::{deregister, put, put_many, registry, run_test},
-    support::{View, next, of, span},
-};
+use super::harness::{deregister, put, put_many, registry, run_test};
+use crate::support::{View, next, of, span};
 
 /// The time for which the client doesn't read. A node that reaches a quorum confirms its state more often than that,
 /// about every 0.5 s.

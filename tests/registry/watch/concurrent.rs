@@ -17,7 +17,7 @@ use roster::{
 };
 use tokio::sync::{Notify, watch};
 
-use crate::world::{
+use crate::watch::world::{
     ExpectedStates, Observer, World, all, batch, deregister, grant, in_zone, key, lease, limits, register, services,
     spec, ttl,
 };
@@ -172,7 +172,7 @@ async fn every_waiter_for_revision_is_woken() {
         .collect();
     let publisher = tokio::task::spawn_blocking(move || {
         for n in 1..=200 {
-            world.apply(0, vec![crate::world::put("web", &format!("i{n}"), "z")]);
+            world.apply(0, vec![crate::watch::world::put("web", &format!("i{n}"), "z")]);
         }
     });
     publisher.await.unwrap();
@@ -286,7 +286,7 @@ fn resume_during_writes_has_no_gap_or_duplicate() {
                 n += 1;
                 world.apply(
                     0,
-                    vec![crate::world::put("web", &format!("i{}", n % 5), &format!("z{n}"))],
+                    vec![crate::watch::world::put("web", &format!("i{}", n % 5), &format!("z{n}"))],
                 );
             }
         }

@@ -7,8 +7,8 @@
 //! the format (`wire::FORMAT`) that they belong to. To change the files on purpose:
 //!
 //! ```sh
-//! UPDATE_GOLDEN=1 cargo test --no-default-features --test descriptor          # accepts additions
-//! UPDATE_GOLDEN=breaking cargo test --no-default-features --test descriptor   # accepts everything, before a release
+//! UPDATE_GOLDEN=1 cargo test --no-default-features --test tidy descriptor          # accepts additions
+//! UPDATE_GOLDEN=breaking cargo test --no-default-features --test tidy descriptor   # accepts everything, before a release
 //! ```
 //!
 //! Additions to the internal messages also need a new format.
@@ -27,7 +27,7 @@ const PACKAGE: &str = "roster.v1";
 const INTERNAL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 const INTERNAL_PACKAGE: &str = "roster.internal.v1";
 const HOW: &str = "To accept this, set UPDATE_GOLDEN=1 for additions, or UPDATE_GOLDEN=breaking for removals and changes \
-                   (see the top of tests/descriptor.rs).";
+                   (see the top of tests/tidy/descriptor.rs).";
 
 #[test]
 fn api_matches_golden_file() {

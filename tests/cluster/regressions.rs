@@ -1,28 +1,21 @@
 //! Regression tests for failures of other systems: snapshots that are damaged or cut off during the transfer, and reads
 //! that return uncommitted entries.
-#![cfg(feature = "server")]
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
     reason = "the output helps to debug failures"
 )]
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod raft_harness;
 
 use std::{path::Path, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
-use raft_harness::{Cluster, eventually, register_entry};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{
-    model::{LogIndex, NodeId, Scope, Selector, Term},
-    watch::Start,
-    wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk},
-};
+use roster::{model::{LogIndex, NodeId, Scope, Selector, Term}, watch::Start, wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk}};
+
+use crate::harness::{Cluster, eventually, register_entry};
 
 /// Starts three nodes that keep little log, so that a restarted node needs a snapshot.
 async fn cluster_with_short_log() -> Cluster {

@@ -1,7 +1,6 @@
 //! Tests of the watch hub with a real registry. Whatever is published, resumed, compacted or replaced, the view of each
 //! watcher must equal the selected part of the registry at the watcher's position.
 
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
 #![allow(clippy::print_stdout, reason = "seeds and figures, for whoever asks for them")]
 
 mod concurrent;

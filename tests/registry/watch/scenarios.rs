@@ -8,7 +8,7 @@ use roster::{
     watch::{ChangeKind, Delivery, GoneReason, HubLimits, ResetReason, Start, WatchError},
 };
 
-use crate::world::{
+use crate::watch::world::{
     Observer, Seen, World, all, batch, deregister, grant, in_zone, key, lease, limits, put, register, services, spec,
     ttl,
 };

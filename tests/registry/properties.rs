@@ -1,27 +1,14 @@
 //! Property tests of the state machine. After arbitrary commands, it keeps its invariants, agrees with a naive model,
 //! and has the same state on every replica.
 
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
-mod registry_support;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
 
 use proptest::prelude::*;
-use registry_support::{
-    entries::{any_entries, registry, tight},
-    naive::NaiveModel,
-};
-use roster::{
-    model::{Incarnation, Instance, InstanceKey, LeaseId, Revision},
-    registry::{
-        Applied, Change, Command, Entry, FieldProblem, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason,
-        RenewalOutcome, Settings, SnapshotItem, State,
-    },
-};
+use roster::{model::{Incarnation, Instance, InstanceKey, LeaseId, Revision}, registry::{Applied, Change, Command, Entry, FieldProblem, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason, RenewalOutcome, Settings, SnapshotItem, State}};
+
+use crate::support::{entries::{any_entries, registry, tight}, naive::NaiveModel};
 
 type View = BTreeMap<InstanceKey, Arc<Instance>>;
 

@@ -1,43 +1,20 @@
 //! Tests requests that one node forwards to another: which are answered, which were certainly not sent, and which have
 //! an unknown outcome.
-#![cfg(feature = "server")]
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
     reason = "the output helps to debug failures"
 )]
 
-mod loopback;
 
-use std::{
-    sync::{Arc, Mutex},
-    time::{Duration, Instant},
-};
+use std::{sync::{Arc, Mutex}, time::{Duration, Instant}};
 
-use futures_util::{
-    FutureExt as _,
-    future::{BoxFuture, join_all},
-};
-use roster::{
-    model::{ClusterId, Member, NodeId, NodeName, Term},
-    peer::{
-        self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers,
-        PeersConfig,
-    },
-    transport::Connector,
-    wire::internal::{
-        AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse,
-        ForwardRenewals, ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, ReadIndexRequest, SnapshotChunk,
-        SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
-        forward_request::Request, forward_response::Response,
-    },
-};
-use tokio::{
-    runtime::{Builder, Handle, Runtime},
-    sync::Semaphore,
-};
+use futures_util::{FutureExt as _, future::{BoxFuture, join_all}};
+use roster::{model::{ClusterId, Member, NodeId, NodeName, Term}, peer::{self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers, PeersConfig}, transport::Connector, wire::internal::{AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, ForwardRenewals, ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, ReadIndexRequest, SnapshotChunk, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse, forward_request::Request, forward_response::Response}};
+use tokio::{runtime::{Builder, Handle, Runtime}, sync::Semaphore};
 use tonic::Status;
+
+use crate::loopback;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TERM: Term = Term(3);

@@ -1,28 +1,17 @@
 //! Tests a cluster of Raft nodes in one process, with real sockets and disks.
-#![cfg(feature = "server")]
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
     reason = "the output helps to debug failures"
 )]
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod raft_harness;
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-    sync::atomic::Ordering,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, path::{Path, PathBuf}, sync::atomic::Ordering, time::{Duration, Instant}};
 
-use raft_harness::{Cluster, eventually, number_of, register_entry};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{
-    model::{LogIndex, NodeId, Revision, Term},
-    raft::{DiskSpace, ProposeError, ReadIndexError, Role},
-};
+use roster::{model::{LogIndex, NodeId, Revision, Term}, raft::{DiskSpace, ProposeError, ReadIndexError, Role}};
+
+use crate::harness::{Cluster, eventually, number_of, register_entry};
 
 /// The number of greetings from a node that isn't running.
 const GREETINGS: usize = 21;

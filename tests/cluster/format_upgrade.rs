@@ -1,21 +1,11 @@
 //! Tests when a cluster switches to a newer format, and how a node that doesn't support the format stops.
-#![cfg(feature = "server")]
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
-#![allow(clippy::print_stderr, reason = "the output helps to debug failures")]
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod raft_harness;
 
 use std::{sync::atomic::Ordering, time::Duration};
 
-use raft_harness::{Cluster, TIMEOUT, eventually};
-use roster::{
-    model::LogIndex,
-    node::Node,
-    raft::StartError,
-    registry::{Command, Entry, Format, SettingsChange},
-    wire::FORMAT,
-};
+use roster::{model::LogIndex, node::Node, raft::StartError, registry::{Command, Entry, Format, SettingsChange}, wire::FORMAT};
+
+use crate::harness::{Cluster, TIMEOUT, eventually};
 
 const NEWER: u32 = FORMAT + 1;
 const FORMAT_DELAY: Duration = Duration::from_millis(300);

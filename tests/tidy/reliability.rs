@@ -1,7 +1,7 @@
 //! Verifies `docs/reliability.md`: the page has all 72 rows, each names a test or the planned feature that its test
 //! needs, and every test, scenario and injected bug that it names exists.
 //!
-//! Uses only the standard library, like `tests/tidy.rs`.
+//! Uses only the standard library, like `tests/tidy/main.rs`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::{fs, path::Path};

@@ -4,19 +4,13 @@
 //!
 //! `UPDATE_GOLDENFILES=1` writes the outputs again. Read them before you commit them.
 
-mod registry_support;
 
 use std::{error::Error, fmt::Write as _, time::Duration};
 
 use goldenscript::ArgumentConsumer;
-use registry_support::{
-    cluster::{Cluster, lease_seconds, seconds},
-    key, spec,
-};
-use roster::{
-    model::{Hold, Incarnation, LeaseId, LeaseTime, Scope, Selector, Ttl},
-    registry::{Command, Deregister, Entry, Outcome, Register, RegisterEffect},
-};
+use roster::{model::{Hold, Incarnation, LeaseId, LeaseTime, Scope, Selector, Ttl}, registry::{Command, Deregister, Entry, Outcome, Register, RegisterEffect}};
+
+use crate::support::{cluster::{Cluster, lease_seconds, seconds}, key, spec};
 
 type Failure = Box<dyn Error>;
 
@@ -173,7 +167,7 @@ impl ScriptRunner {
             if self.cluster.reading().is_none_or(|reading| next >= reading) {
                 break;
             }
-            self.cluster.pass(registry_support::cluster::QUANTUM);
+            self.cluster.pass(crate::support::cluster::QUANTUM);
         }
         format!(
             "{} {} instances expired with {} entries, at most {} with one, within {}",

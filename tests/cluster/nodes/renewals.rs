@@ -1,16 +1,9 @@
 //! Tests of renewals that the leader has received and never answers.
 
-use roster::{
-    model::{LeaseId, Ttl},
-    node::Renewed,
-    registry::{Command, Outcome, RenewalOutcome},
-    watch::HubLimits,
-};
+use roster::{model::{LeaseId, Ttl}, node::Renewed, registry::{Command, Outcome, RenewalOutcome}, watch::HubLimits};
 
-use crate::{
-    harness::{TIMEOUT, deadline_in, run_test},
-    raft_harness::eventually,
-};
+use super::harness::{TIMEOUT, deadline_in, run_test};
+use crate::harness::eventually;
 
 #[test]
 fn pending_renewal_switches_to_new_leader() {
