@@ -1,10 +1,9 @@
 //! Generates the code for `proto/`, and writes the descriptor sets for reflection and tests. protox replaces `protoc`.
 //!
-//! There are four passes:
-//! 1. the messages of the API, and its client;
-//! 2. the server of the API, which sends encoded records (`wire::raw`) in its most frequent responses;
-//! 3. a client of the API that doesn't decode these records, for benchmarks;
-//! 4. the log, the snapshots and the messages between nodes.
+//! `roster-api` contains the messages of the API. This script generates:
+//! 1. the server of the API, which sends encoded records (`wire::raw`) in its most frequent responses;
+//! 2. a client of the API that doesn't decode these records, for benchmarks;
+//! 3. the log, the snapshots and the messages between nodes.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
@@ -36,12 +35,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         file.source_code_info = None;
     }
     fs::write(out.join("roster_v1.bin"), described.encode_to_vec())?;
-
-    tonic_prost_build::configure()
-        .build_server(false)
-        .btree_map(".roster")
-        .extern_path(".google.rpc.Status", "::tonic_types::Status")
-        .compile_fds(public.clone())?;
 
     let with_raw_responses = |builder: tonic_prost_build::Builder, watched: &str| {
         let builder = builder.extern_path(".google.rpc.Status", "::tonic_types::Status");

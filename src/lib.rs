@@ -9,7 +9,6 @@ mod inject_bug;
 #[cfg(feature = "server")]
 mod blocking;
 pub mod cli;
-pub mod client;
 #[cfg(feature = "server")]
 pub mod config;
 pub mod lease_clock;
@@ -29,6 +28,5 @@ pub mod service;
 pub mod storage;
 #[cfg(feature = "server")]
 pub mod telemetry;
-pub mod transport;
 pub mod watch;
 pub mod wire;

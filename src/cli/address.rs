@@ -2,9 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use roster_client::{Endpoint, Endpoints};
 use tokio::net::{UdpSocket, lookup_host};
-
-use crate::client::{Endpoint, Endpoints};
 
 /// Returns the local address from which packets to the cluster would be sent. It sends none itself.
 ///

@@ -3,6 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use roster_client::{DEFAULT_ENDPOINTS, Endpoints};
 
 #[cfg(feature = "server")]
 use super::server::{DevArgs, ServerArgs};
@@ -25,7 +26,6 @@ use super::{
     wait::WaitArgs,
     watch::WatchArgs,
 };
-use crate::client::{DEFAULT_ENDPOINTS, Endpoints};
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

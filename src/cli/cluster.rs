@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use clap::{Args, Subcommand};
 use futures_util::future::join_all;
+use roster_client::{Client, Endpoint, Error, Options};
 
 use super::{
     durations,
@@ -13,10 +14,7 @@ use super::{
     settings::SettingsArgs,
     table::Table,
 };
-use crate::{
-    client::{Client, Endpoint, Error, Options},
-    wire::{time::duration_from_proto, v1},
-};
+use crate::wire::{time::duration_from_proto, v1};
 
 /// The default time limit for the response of a node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, io};
 
+use roster_client::{Error, code_name};
 use serde::Serialize;
 use tonic::Code;
 
 use super::durations;
-use crate::{
-    client::{Error, code_name},
-    wire::error::{Reason, WriteOutcome},
-};
+use crate::wire::error::{Reason, WriteOutcome};
 
 /// The error with which a command ends.
 #[derive(Debug)]

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use roster_client::{Client, Options};
 use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::{failure::Failure, session::Session};
-use crate::client::{Client, Options};
 
 /// The default time limit. A probe must not hang.
 const TIMEOUT: Duration = Duration::from_secs(2);

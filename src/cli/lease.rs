@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use roster_client::{KeepAlive, KeepAliveEvent};
 
 use super::{
     durations,
@@ -14,12 +15,9 @@ use super::{
     table::Table,
     values::{lease_id, parse_duration},
 };
-use crate::{
-    client::{KeepAlive, KeepAliveEvent},
-    wire::{
-        time::{duration_from_proto, duration_to_proto},
-        v1::{self, renew_result::Outcome},
-    },
+use crate::wire::{
+    time::{duration_from_proto, duration_to_proto},
+    v1::{self, renew_result::Outcome},
 };
 
 /// The interval at which `keep-alive` checks whether its output still has a reader.

@@ -5,6 +5,7 @@
 
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
+use roster_client::Error;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
@@ -13,7 +14,6 @@ use super::{
     json,
     table::Table,
 };
-use crate::client::Error;
 
 /// The output of a command.
 pub(super) struct Output {

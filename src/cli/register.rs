@@ -6,6 +6,7 @@ use std::{
 };
 
 use clap::Args;
+use roster_client::{Registration, RegistrationState};
 
 use super::{
     address::local_address,
@@ -17,12 +18,9 @@ use super::{
     session::Session,
     values::{instance_key, lease_id},
 };
-use crate::{
-    client::{Registration, RegistrationState},
-    wire::{
-        time::{duration_from_proto, duration_to_proto},
-        v1::{self, register_request::Hold},
-    },
+use crate::wire::{
+    time::{duration_from_proto, duration_to_proto},
+    v1::{self, register_request::Hold},
 };
 
 /// The interval at which `--hold` checks whether its output still has a reader.
@@ -199,7 +197,7 @@ async fn report_until_stopped(
             _ = reader_check.tick() => session.output.check_reader()?,
             state = registration.changed() => {
                 if let RegistrationState::Ended(error) = &state {
-                    return Err(crate::client::Error::clone(error).into());
+                    return Err(roster_client::Error::clone(error).into());
                 }
                 reporter.report(&mut session.output, &state);
             }
@@ -272,7 +270,7 @@ mod tests {
         super::{arguments::Format, output::tests::Shared},
         *,
     };
-    use crate::client::Clock;
+    use roster_client::Clock;
 
     #[test]
     fn missed_lease_loss_is_still_reported() {

@@ -7,6 +7,7 @@
 use std::{convert::Infallible, ffi::OsString, sync::Arc, time::Duration};
 
 use clap::Args;
+use roster_client::{Error, Registration, RegistrationState};
 
 use super::{
     address::local_address,
@@ -19,10 +20,7 @@ use super::{
     session::{Exit, Session},
     values::instance_key,
 };
-use crate::{
-    client::{Error, Registration, RegistrationState},
-    wire::v1::{self, instance::Status},
-};
+use crate::wire::v1::{self, instance::Status};
 
 /// The interval between attempts to determine the local address while the endpoints' names don't resolve.
 const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,8 +2,9 @@
 
 use std::{process::ExitCode, time::Duration};
 
+use roster_client::{Client, Options};
+
 use super::{arguments::Global, output::Output};
-use crate::client::{Client, Options};
 
 /// The default time limit for a call.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use roster_client::{Error, WatchEvent, Watcher};
 use tokio::time::Instant;
 
 use super::{durations, failure::Failure, session::Session};
-use crate::{
-    client::{Error, WatchEvent, Watcher},
-    wire::v1::{self, selector::Scope},
-};
+use crate::wire::v1::{self, selector::Scope};
 
 /// The default time limit.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,17 +3,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
+use roster_client::{Error, Step, WatchEvent, Watcher};
 use tokio::time::Instant;
 
 use super::{
     failure::Failure, instance, interrupt::Interrupts, select::SelectArgs, session::Session, table::Columns, values,
 };
-use crate::{
-    client::{Error, Step, WatchEvent, Watcher},
-    wire::{
-        time::duration_to_proto,
-        v1::{self, change, watch_request::Start},
-    },
+use crate::wire::{
+    time::duration_to_proto,
+    v1::{self, change, watch_request::Start},
 };
 
 /// The default time limit for the first step. After that, the watch survives interruptions of any length.

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use roster_api::transport::Connector;
 use tokio::runtime::Handle;
 use tonic::{
     Request,
@@ -15,7 +16,6 @@ use tonic::{
 use super::{ForwardConnection, Forwarded, PEER_MESSAGE_MAX_BYTES, PeerError, metadata};
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName, Term},
-    transport::Connector,
     wire::internal::{
         BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, HelloRequest, HelloResponse,
         forward_request, peer_client::PeerClient,

@@ -15,6 +15,7 @@ use futures_util::{
     future::BoxFuture,
     stream::{BoxStream, FuturesUnordered},
 };
+use roster_api::transport::ByteStream;
 use tokio::{net::TcpListener, sync::mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -31,7 +32,6 @@ use super::{
 };
 use crate::{
     model::{ClusterId, NodeId},
-    transport::ByteStream,
     wire::internal::{
         AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse,
         ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, SnapshotChunk, SnapshotResponse,

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use roster_api::transport::Connector;
 use tokio::{runtime::Handle, sync::watch};
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +26,6 @@ use crate::{
     raft::{Fatal, InitializeError, Leadership, Raft, RaftOptions},
     service::{self, Api, Readiness},
     storage::{DataDir, Identity, LogStore, SnapshotStore},
-    transport::Connector,
     watch::{Hub, HubLimits},
 };
 

@@ -43,7 +43,7 @@ pub(super) fn no_lease(id: crate::model::LeaseId, revision: Revision) -> Status 
 /// Returns a not-found status with the revision of the read. Errors have no header that could contain it.
 fn not_found(what: Rejection, revision: Revision) -> Status {
     let mut detail = rejected(what);
-    detail.revision = Some(revision);
+    detail.revision = Some(revision.0);
     detail.into_status()
 }
 
@@ -71,7 +71,7 @@ pub(super) fn detail(error: NodeError, kind: CallKind) -> ApiError {
         NodeError::Rejected { rejection, revision } => {
             let mut detail = rejected(rejection);
             // The details of a mismatch already have the record's revision, which is the one that the caller needs.
-            detail.revision.get_or_insert(revision);
+            detail.revision.get_or_insert(revision.0);
             detail
         }
         NodeError::NoLeader => ApiError::new(Reason::NoLeader, message),
@@ -110,7 +110,7 @@ pub(super) fn detail(error: NodeError, kind: CallKind) -> ApiError {
         }
         NodeError::RevisionInFuture { present, .. } => {
             let mut detail = ApiError::new(Reason::RevisionInFuture, message);
-            detail.revision = Some(present);
+            detail.revision = Some(present.0);
             detail
         }
         NodeError::PageExpired => ApiError::new(Reason::PageExpired, message),
@@ -151,7 +151,7 @@ fn rejected(rejection: Rejection) -> ApiError {
         },
         Rejection::RevisionMismatch { key, current } => ApiError {
             resource: of_instance(&key),
-            revision: Some(current),
+            revision: Some(current.0),
             ..ApiError::new(Reason::RevisionMismatch, message)
         },
         Rejection::Fenced { key, current } => ApiError {
@@ -235,7 +235,7 @@ mod tests {
     fn not_found_error_has_revision() {
         for status in [no_instance(key(), Revision(7)), no_lease(LeaseId(3), Revision(7))] {
             let detail = ApiError::from_status(&status).unwrap();
-            assert_eq!((detail.revision, detail.outcome), (Some(Revision(7)), None));
+            assert_eq!((detail.revision, detail.outcome), (Some(7), None));
             assert!(detail.resource.is_some());
         }
     }
@@ -258,7 +258,7 @@ mod tests {
         };
         assert_eq!(
             (of(future.clone()).reason, of(future).revision),
-            (Reason::RevisionInFuture, Some(Revision(5)))
+            (Reason::RevisionInFuture, Some(5))
         );
         let mismatch = rejection(Rejection::RevisionMismatch {
             key: key(),
@@ -266,13 +266,13 @@ mod tests {
         });
         assert_eq!(
             (mismatch.reason, mismatch.revision),
-            (Reason::RevisionMismatch, Some(Revision(4)))
+            (Reason::RevisionMismatch, Some(4))
         );
         let fenced = rejection(Rejection::Fenced {
             key: key(),
             current: Incarnation(8),
         });
-        assert_eq!((fenced.reason, fenced.revision), (Reason::Fenced, Some(Revision(9))));
+        assert_eq!((fenced.reason, fenced.revision), (Reason::Fenced, Some(9)));
         assert_eq!(fenced.metadata["incarnation"], "8");
         let missing = rejection(Rejection::InstanceNotFound(key()));
         assert_eq!(missing.resource, Some(("instance".into(), "default/web/a".into())));

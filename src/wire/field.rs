@@ -5,6 +5,7 @@
 
 use std::{fmt, net::IpAddr};
 
+use super::{ApiError, Reason};
 use crate::model::limits::ADDRESS_MAX_BYTES;
 
 /// The maximum number of violations in an error. Any others are only counted.
@@ -140,6 +141,19 @@ impl fmt::Display for FieldErrors {
 }
 
 impl std::error::Error for FieldErrors {}
+
+impl From<FieldErrors> for ApiError {
+    /// Returns an INVALID_FIELD error. For a write, the caller must set the outcome.
+    fn from(errors: FieldErrors) -> Self {
+        let mut detail = Self::new(Reason::InvalidField, errors.to_string());
+        detail.violations = errors
+            .violations()
+            .iter()
+            .map(|field| (field.path.clone(), field.problem.clone()))
+            .collect();
+        detail
+    }
+}
 
 /// Checks the fields of one message, and collects the violations.
 #[derive(Debug, Default)]

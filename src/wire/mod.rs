@@ -20,7 +20,6 @@
 pub mod codec;
 pub mod decode;
 pub mod deltas;
-pub mod error;
 pub mod field;
 pub mod header;
 pub mod instance;
@@ -28,7 +27,6 @@ pub mod lease;
 pub mod log;
 pub mod member;
 pub mod page_token;
-pub mod raw;
 mod remembered_request;
 pub mod reply;
 pub mod request;
@@ -41,7 +39,8 @@ mod writer;
 pub use decode::{DecodeError, decode_known};
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
-pub use generated::{internal, served, unread, v1};
+pub use generated::{internal, served, unread};
+pub use roster_api::{error, raw, v1};
 
 #[allow(missing_docs, unreachable_pub, reason = "generated; documented in proto/")]
 #[allow(
@@ -52,10 +51,6 @@ pub use generated::{internal, served, unread, v1};
     reason = "generated"
 )]
 mod generated {
-    /// The messages of the API, and its client.
-    pub mod v1 {
-        include!(concat!(env!("OUT_DIR"), "/roster.v1.rs"));
-    }
     /// The server of the API. Its most frequent responses have the types of [`super::raw`].
     pub mod served {
         include!(concat!(env!("OUT_DIR"), "/served/roster.v1.rs"));

@@ -2,13 +2,11 @@
 
 use std::{net::TcpListener, time::Duration};
 
-use roster::{
-    client::{Client, Error, Options},
-    wire::{
-        error::{Reason, WriteOutcome},
-        v1,
-    },
+use roster::wire::{
+    error::{Reason, WriteOutcome},
+    v1,
 };
+use roster_client::{Client, Error, Options};
 
 use crate::{
     client,

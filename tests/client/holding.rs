@@ -3,10 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use roster::{
-    client::{KeepAlive, KeepAliveEvent, Registration, RegistrationState},
-    wire::{error::Reason, v1},
-};
+use roster::wire::{error::Reason, v1};
+use roster_client::{KeepAlive, KeepAliveEvent, Registration, RegistrationState};
 
 use crate::{
     client,

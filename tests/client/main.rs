@@ -16,7 +16,7 @@ use std::{future::Future, time::Duration};
 
 use node::Node;
 use registry::Registry;
-use roster::client::{Client, Options};
+use roster_client::{Client, Options};
 
 /// The timeout of every wait.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use roster::{
-    client::{Error, WatchEvent, Watcher},
-    wire::{
-        error::Reason,
-        time::duration_to_proto,
-        v1::{self, selector::Scope, watch_request::Start},
-    },
+use roster::wire::{
+    error::Reason,
+    time::duration_to_proto,
+    v1::{self, selector::Scope, watch_request::Start},
 };
+use roster_client::{Error, WatchEvent, Watcher};
 
 use crate::{
     client,
@@ -43,7 +41,7 @@ fn ids(watcher: &Watcher) -> Vec<String> {
 }
 
 /// Returns the next step, and the events before it.
-async fn step(watcher: &mut Watcher) -> (roster::client::Step, Vec<WatchEvent>) {
+async fn step(watcher: &mut Watcher) -> (roster_client::Step, Vec<WatchEvent>) {
     let mut before = Vec::new();
     loop {
         match with_timeout("a step", watcher.next())
@@ -56,7 +54,7 @@ async fn step(watcher: &mut Watcher) -> (roster::client::Step, Vec<WatchEvent>) 
     }
 }
 
-fn revisions(step: &roster::client::Step) -> Vec<i64> {
+fn revisions(step: &roster_client::Step) -> Vec<i64> {
     step.changes().map(|change| change.revision).collect()
 }
 

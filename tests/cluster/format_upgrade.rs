@@ -1,9 +1,14 @@
 //! Tests when a cluster switches to a newer format, and how a node that doesn't support the format stops.
 
-
 use std::{sync::atomic::Ordering, time::Duration};
 
-use roster::{model::LogIndex, node::Node, raft::StartError, registry::{Command, Entry, Format, SettingsChange}, wire::FORMAT};
+use roster::{
+    model::LogIndex,
+    node::Node,
+    raft::StartError,
+    registry::{Command, Entry, Format, SettingsChange},
+    wire::FORMAT,
+};
 
 use crate::harness::{Cluster, TIMEOUT, eventually};
 

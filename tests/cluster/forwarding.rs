@@ -6,12 +6,33 @@
     reason = "the output helps to debug failures"
 )]
 
+use std::{
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
 
-use std::{sync::{Arc, Mutex}, time::{Duration, Instant}};
-
-use futures_util::{FutureExt as _, future::{BoxFuture, join_all}};
-use roster::{model::{ClusterId, Member, NodeId, NodeName, Term}, peer::{self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers, PeersConfig}, transport::Connector, wire::internal::{AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, ForwardRenewals, ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, ReadIndexRequest, SnapshotChunk, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse, forward_request::Request, forward_response::Response}};
-use tokio::{runtime::{Builder, Handle, Runtime}, sync::Semaphore};
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, join_all},
+};
+use roster::{
+    model::{ClusterId, Member, NodeId, NodeName, Term},
+    peer::{
+        self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers,
+        PeersConfig,
+    },
+    wire::internal::{
+        AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse,
+        ForwardRenewals, ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, ReadIndexRequest, SnapshotChunk,
+        SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        forward_request::Request, forward_response::Response,
+    },
+};
+use roster_api::transport::Connector;
+use tokio::{
+    runtime::{Builder, Handle, Runtime},
+    sync::Semaphore,
+};
 use tonic::Status;
 
 use crate::loopback;

@@ -6,14 +6,17 @@
     reason = "the output helps to debug failures"
 )]
 
-
 use std::{path::Path, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{model::{LogIndex, NodeId, Scope, Selector, Term}, watch::Start, wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk}};
+use roster::{
+    model::{LogIndex, NodeId, Scope, Selector, Term},
+    watch::Start,
+    wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk},
+};
 
 use crate::harness::{Cluster, eventually, register_entry};
 

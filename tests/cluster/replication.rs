@@ -5,11 +5,18 @@
     reason = "the output helps to debug failures"
 )]
 
-
-use std::{collections::BTreeSet, path::{Path, PathBuf}, sync::atomic::Ordering, time::{Duration, Instant}};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::atomic::Ordering,
+    time::{Duration, Instant},
+};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{model::{LogIndex, NodeId, Revision, Term}, raft::{DiskSpace, ProposeError, ReadIndexError, Role}};
+use roster::{
+    model::{LogIndex, NodeId, Revision, Term},
+    raft::{DiskSpace, ProposeError, ReadIndexError, Role},
+};
 
 use crate::harness::{Cluster, eventually, number_of, register_entry};
 

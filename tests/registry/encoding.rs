@@ -449,7 +449,7 @@ fn any_error() -> impl Strategy<Value = ApiError> {
         text(),
         outcome,
         option::of(text()),
-        option::of(any::<u64>().prop_map(Revision)),
+        option::of(any::<u64>()),
         metadata,
         collection::vec(pair(), 0..4),
         option::of(any::<u32>().prop_map(|ms| Duration::from_millis(ms.into()))),

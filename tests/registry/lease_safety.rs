@@ -1,11 +1,17 @@
 //! Tests the promises about leases on random histories. No lease ends earlier than one TTL after its last acknowledged
 //! renewal was sent, despite leader changes, lost quorums and pauses. Without renewals, every lease ends in time.
 
-
-use std::{collections::{BTreeMap, VecDeque}, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use proptest::{prelude::*, sample::select};
-use roster::{lease_clock::LeaseClock, model::{Hold, LeaseId, LeaseTime}, registry::{Command, Entry, Register, Registry, RenewalOutcome}};
+use roster::{
+    lease_clock::LeaseClock,
+    model::{Hold, LeaseId, LeaseTime},
+    registry::{Command, Entry, Register, Registry, RenewalOutcome},
+};
 
 use crate::support::{cluster::Cluster, key, spec, ttl_ms};
 

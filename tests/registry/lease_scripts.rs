@@ -4,13 +4,18 @@
 //!
 //! `UPDATE_GOLDENFILES=1` writes the outputs again. Read them before you commit them.
 
-
 use std::{error::Error, fmt::Write as _, time::Duration};
 
 use goldenscript::ArgumentConsumer;
-use roster::{model::{Hold, Incarnation, LeaseId, LeaseTime, Scope, Selector, Ttl}, registry::{Command, Deregister, Entry, Outcome, Register, RegisterEffect}};
+use roster::{
+    model::{Hold, Incarnation, LeaseId, LeaseTime, Scope, Selector, Ttl},
+    registry::{Command, Deregister, Entry, Outcome, Register, RegisterEffect},
+};
 
-use crate::support::{cluster::{Cluster, lease_seconds, seconds}, key, spec};
+use crate::support::{
+    cluster::{Cluster, lease_seconds, seconds},
+    key, spec,
+};
 
 type Failure = Box<dyn Error>;
 

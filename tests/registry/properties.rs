@@ -1,14 +1,24 @@
 //! Property tests of the state machine. After arbitrary commands, it keeps its invariants, agrees with a naive model,
 //! and has the same state on every replica.
 
-
-
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use proptest::prelude::*;
-use roster::{model::{Incarnation, Instance, InstanceKey, LeaseId, Revision}, registry::{Applied, Change, Command, Entry, FieldProblem, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason, RenewalOutcome, Settings, SnapshotItem, State}};
+use roster::{
+    model::{Incarnation, Instance, InstanceKey, LeaseId, Revision},
+    registry::{
+        Applied, Change, Command, Entry, FieldProblem, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason,
+        RenewalOutcome, Settings, SnapshotItem, State,
+    },
+};
 
-use crate::support::{entries::{any_entries, registry, tight}, naive::NaiveModel};
+use crate::support::{
+    entries::{any_entries, registry, tight},
+    naive::NaiveModel,
+};
 
 type View = BTreeMap<InstanceKey, Arc<Instance>>;
 

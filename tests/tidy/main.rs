@@ -235,6 +235,9 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["tests" | "examples" | "benches", _]
                 | ["tests" | "examples" | "benches", _, "main.rs"]
                 | ["tests", "faults", "faults.rs" | "simulation.rs"]
+                | ["crates", _, "build.rs"]
+                | ["crates", _, "src", "lib.rs"]
+                | ["crates", _, "tests", _]
                 // These belong to separate workspaces.
                 | ["tests", "fuzz", "lib.rs" | "libfuzzer.rs"]
                 | ["benches", _, "src", "lib.rs" | "main.rs"]
@@ -332,7 +335,7 @@ fn add_files(tree: &mut Tree, checkout: &Path, folder: &str) {
         let path = format!("{folder}/{}", entry.file_name().to_string_lossy());
         if entry.path().is_dir() {
             add_files(tree, checkout, &path);
-        } else if path.ends_with(".rs") {
+        } else if path.ends_with(".rs") && !folder.ends_with("/generated") {
             tree.insert(path, fs::read_to_string(entry.path()).expect("sources are UTF-8"));
         }
     }
@@ -342,7 +345,7 @@ fn add_files(tree: &mut Tree, checkout: &Path, folder: &str) {
 fn source_tree_follows_the_rules() {
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut tree = Tree::new();
-    for folder in ["src", "tests", "examples", "benches"] {
+    for folder in ["src", "crates", "tests", "examples", "benches"] {
         add_files(&mut tree, checkout, folder);
     }
     tree.insert(

@@ -46,9 +46,8 @@ pub(crate) const LAYERS: &[Layer] = &[
         never: &["tokio", "openraft", "rocksdb", "rand", "std::time::Instant", "std::fs", "std::net::TcpStream"],
     },
     Layer { name: "storage", imports: &["model"], never: &["tonic", "openraft", "tokio::net"] },
-    Layer { name: "transport", imports: &[], never: &["openraft", "rocksdb", "rand", "std::time::Instant", "std::fs"] },
     Layer { name: "watch", imports: &["model", "registry"], never: &["tonic", "openraft", "rocksdb", "tokio::net"] },
-    Layer { name: "peer", imports: &["model", "wire", "transport"], never: &["openraft", "rocksdb"] },
+    Layer { name: "peer", imports: &["model", "wire"], never: &["openraft", "rocksdb"] },
     Layer {
         name: "raft",
         imports: &["blocking", "model", "registry", "wire", "storage", "watch", "peer"],
@@ -64,21 +63,20 @@ pub(crate) const LAYERS: &[Layer] = &[
         imports: &["blocking", "model", "registry", "wire", "watch", "peer", "node"],
         never: &["openraft", "rocksdb"],
     },
-    Layer { name: "client", imports: &["model", "wire", "transport"], never: &["openraft", "rocksdb"] },
     // Settings are converted to the options of the layers that they configure.
     Layer { name: "config", imports: &["model", "raft"], never: &["tonic", "openraft", "rocksdb"] },
     Layer { name: "telemetry", imports: &["model"], never: &["openraft", "rocksdb"] },
     Layer {
         name: "server",
         imports: &[
-            "model", "registry", "lease_clock", "wire", "storage", "transport", "watch", "peer", "raft", "node",
+            "model", "registry", "lease_clock", "wire", "storage", "watch", "peer", "raft", "node",
             "service", "config", "telemetry",
         ],
         never: &["openraft", "rocksdb"],
     },
     Layer {
         name: "cli",
-        imports: &["model", "wire", "client", "config", "telemetry", "server"],
+        imports: &["model", "wire", "config", "telemetry", "server"],
         never: &["openraft", "rocksdb"],
     },
 ];

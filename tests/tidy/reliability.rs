@@ -31,7 +31,11 @@ fn named<'t>(text: &'t str, word: &str) -> Vec<&'t str> {
 /// Returns the references of the page that don't exist in the tree.
 fn missing(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let mut missing = Vec::new();
-    for reference in quoted(page).filter(|reference| reference.starts_with("tests/") || reference.starts_with("src/")) {
+    for reference in quoted(page).filter(|reference| {
+        ["tests/", "src/", "crates/"]
+            .iter()
+            .any(|folder| reference.starts_with(folder))
+    }) {
         let (path, name) = reference.split_once("::").unwrap_or((reference, ""));
         if name.is_empty() {
             let is_folder = path.ends_with('/');

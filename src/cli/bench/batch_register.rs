@@ -82,7 +82,7 @@ impl Caller for Many {
         let request = v1::BatchRegisterRequest {
             instances,
             hold: Some(Hold::LeaseId(self.client.lease.lease_id())),
-            request_id: crate::client::request_id(),
+            request_id: roster_client::request_id(),
         };
         let answer = self
             .client

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use roster_client::{Error, code_name};
 use tonic::Status;
 
 use super::{super::failure::Failure, measure::CallError};
-use crate::client::{Error, code_name};
 
 impl CallError {
     /// Returns the error with which the command ends, where `what` is the action that failed.

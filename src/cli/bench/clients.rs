@@ -110,7 +110,7 @@ impl Caller for Writer {
                 ..self.record_factory.instance(&self.service, id)
             }),
             hold: Some(Hold::LeaseId(self.core.lease_id)),
-            request_id: crate::client::request_id(),
+            request_id: roster_client::request_id(),
             ..Default::default()
         };
         let mut client = RegistryClient::new(self.core.connections.channel());

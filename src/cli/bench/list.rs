@@ -110,7 +110,7 @@ impl ListBench {
                 let request = v1::BatchRegisterRequest {
                     instances: instances.collect(),
                     hold: Some(Hold::LeaseId(lease_id)),
-                    request_id: crate::client::request_id(),
+                    request_id: roster_client::request_id(),
                 };
                 let answer = client.batch_register(request).await?;
                 revision = answer.header.unwrap_or_default().revision;

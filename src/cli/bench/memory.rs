@@ -246,7 +246,7 @@ impl Caller for FillClient {
         let request = v1::RegisterRequest {
             instance: Some(self.record_factory.instance(service, id)),
             hold: Some(hold),
-            request_id: crate::client::request_id(),
+            request_id: roster_client::request_id(),
             ..Default::default()
         };
         self.failures += 1;

@@ -102,7 +102,7 @@ impl Caller for Registering {
             hold: Some(Hold::OwnLease(v1::OwnLease {
                 ttl: Some(duration_to_proto(self.ttl)),
             })),
-            request_id: crate::client::request_id(),
+            request_id: roster_client::request_id(),
             ..Default::default()
         };
         self.client.register(with_timeout(request, self.limit)).await?;

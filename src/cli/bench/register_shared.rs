@@ -59,7 +59,7 @@ impl Caller for One {
         let request = v1::RegisterRequest {
             instance: Some(self.0.next_instance()),
             hold: Some(Hold::LeaseId(self.0.lease.lease_id())),
-            request_id: crate::client::request_id(),
+            request_id: roster_client::request_id(),
             ..Default::default()
         };
         let answer = self.0.client.register(with_timeout(request, self.0.limit)).await;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use roster_client::Client;
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
 
@@ -17,10 +18,7 @@ use super::{
     sample,
     target::Target,
 };
-use crate::{
-    client::Client,
-    wire::{time::duration_to_proto, v1},
-};
+use crate::wire::{time::duration_to_proto, v1};
 
 /// The timeout of a call if `--timeout` isn't given.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

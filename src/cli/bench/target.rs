@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
+use roster_client::{Client, Endpoint, Error, Options};
 use serde_json::{Map, Value, json};
 use tonic::{
     Request,
@@ -13,7 +14,6 @@ use super::{
     super::{failure::Failure, session::Session},
     options::{Connections, NodeSelection},
 };
-use crate::client::{Client, Endpoint, Error, Options};
 
 /// The timeout of status requests and of connection attempts.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

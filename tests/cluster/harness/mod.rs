@@ -1,14 +1,40 @@
 //! Runs the nodes of a cluster in one process, with real sockets and disks. Each node has its own runtime, so that a
 //! test can kill it.
 
-
 mod full_disk;
 
-use std::{path::{Path, PathBuf}, sync::{Arc, atomic::{AtomicUsize, Ordering}}, time::{Duration, Instant}};
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use full_disk::Disk;
 use futures_util::{FutureExt as _, future::BoxFuture};
-use roster::{model::{ClusterId, Hold, Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseTime, LogIndex, Member, Namespace, NodeId, NodeName, Scope, Selector, ServiceName, Status, Term}, node::{MachineClock, NodeParts}, peer::{self, BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers, PeersConfig}, raft::{Committed, ProposeError, Raft, RaftOptions, StartError, Timings}, registry::{Command, Entry, Register}, storage::{DataDir, Identity, LogStore, OpenError, SnapshotStore}, transport::Connector, watch::{Hub, HubLimits}, wire::{FORMAT, internal::{BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, HelloRequest, HelloResponse, forward_request, forward_response}, snapshot::write_item}};
+use roster::{
+    model::{
+        ClusterId, Hold, Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseTime, LogIndex, Member, Namespace,
+        NodeId, NodeName, Scope, Selector, ServiceName, Status, Term,
+    },
+    node::{MachineClock, NodeParts},
+    peer::{self, BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers, PeersConfig},
+    raft::{Committed, ProposeError, Raft, RaftOptions, StartError, Timings},
+    registry::{Command, Entry, Register},
+    storage::{DataDir, Identity, LogStore, OpenError, SnapshotStore},
+    watch::{Hub, HubLimits},
+    wire::{
+        FORMAT,
+        internal::{
+            BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest,
+            ForwardResponse, HelloRequest, HelloResponse, forward_request, forward_response,
+        },
+        snapshot::write_item,
+    },
+};
+use roster_api::transport::Connector;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 

@@ -1,6 +1,12 @@
 //! Tests of writes while disks are full.
 
-use roster::{model::RequestId, node::NodeError, raft::{DiskSpace, Role}, registry::{Command, Request}, watch::HubLimits};
+use roster::{
+    model::RequestId,
+    node::NodeError,
+    raft::{DiskSpace, Role},
+    registry::{Command, Request},
+    watch::HubLimits,
+};
 
 use super::harness::{TIMEOUT, deadline_in, put, registered, run_test};
 use crate::harness::eventually;

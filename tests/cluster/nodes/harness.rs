@@ -1,13 +1,33 @@
 //! A cluster of complete nodes in one process. Raft uses real sockets and disks, and the tests call the API directly.
 
-use std::{sync::{Arc, OnceLock, atomic::{AtomicBool, AtomicUsize, Ordering}}, time::Duration};
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use roster::{model::{Hold, Incarnation, NodeId, Revision}, node::{FORMAT_DELAY, Node}, peer::ForwardHandler, raft::DiskSpace, registry::{BatchRegister, Command, Deregister, Register}, service::{self, Api, Forwards}, watch::HubLimits, wire::{internal::{ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, forward_request::Request}, v1::registry_client::RegistryClient}};
+use roster::{
+    model::{Hold, Incarnation, NodeId, Revision},
+    node::{FORMAT_DELAY, Node},
+    peer::ForwardHandler,
+    raft::DiskSpace,
+    registry::{BatchRegister, Command, Deregister, Register},
+    service::{self, Api, Forwards},
+    watch::HubLimits,
+    wire::{
+        internal::{
+            ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, forward_request::Request,
+        },
+        v1::registry_client::RegistryClient,
+    },
+};
 use tokio::{runtime::Builder, time::Instant};
 
-use crate::harness::{Cluster, eventually, register_entry};
 pub(crate) use crate::harness::TIMEOUT;
+use crate::harness::{Cluster, eventually, register_entry};
 
 /// The maximum size of a metadata value in these tests.
 const VALUE_BYTES: usize = 4_000;

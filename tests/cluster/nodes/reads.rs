@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use roster::{node::{NodeError, ReadOptions}, watch::HubLimits};
+use roster::{
+    node::{NodeError, ReadOptions},
+    watch::HubLimits,
+};
 use tokio::time::Instant;
 
 use super::harness::{Nodes, TIMEOUT, deadline_in, run_test};

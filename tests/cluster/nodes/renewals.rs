@@ -1,6 +1,11 @@
 //! Tests of renewals that the leader has received and never answers.
 
-use roster::{model::{LeaseId, Ttl}, node::Renewed, registry::{Command, Outcome, RenewalOutcome}, watch::HubLimits};
+use roster::{
+    model::{LeaseId, Ttl},
+    node::Renewed,
+    registry::{Command, Outcome, RenewalOutcome},
+    watch::HubLimits,
+};
 
 use super::harness::{TIMEOUT, deadline_in, run_test};
 use crate::harness::eventually;

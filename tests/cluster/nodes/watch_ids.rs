@@ -1,6 +1,12 @@
 //! Tests that the id of a watch on a WatchMany stream is free as soon as its end has been reported.
 
-use roster::{watch::HubLimits, wire::v1::{CancelWatch, CreateWatch, WatchManyRequest, WatchRequest, WatchResponse, watch_many_request::Request, watch_response::Kind}};
+use roster::{
+    watch::HubLimits,
+    wire::v1::{
+        CancelWatch, CreateWatch, WatchManyRequest, WatchRequest, WatchResponse, watch_many_request::Request,
+        watch_response::Kind,
+    },
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;

@@ -8,7 +8,12 @@ use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::FutureExt as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use roster::{node::Node, service::Api, watch::HubLimits, wire::v1::{WatchRequest, WatchResponse, registry_client::RegistryClient, watch_response::Kind}};
+use roster::{
+    node::Node,
+    service::Api,
+    watch::HubLimits,
+    wire::v1::{WatchRequest, WatchResponse, registry_client::RegistryClient, watch_response::Kind},
+};
 use tonic::Streaming;
 
 use super::harness::{deregister, put, put_many, registry, run_test};

@@ -44,7 +44,7 @@ use std::{
     time::Duration,
 };
 
-use roster::client::{self, Client};
+use roster_client::Client;
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -370,7 +370,7 @@ fn target(plan: &Plan, world: &World, host: &str) -> Target {
 fn options(plan: &Plan) -> traffic::Options {
     traffic::Options {
         seed: plan.seed,
-        library_clock: roster::client::Clock::Runtime,
+        library_clock: roster_client::Clock::Runtime,
         ..traffic::Options::default()
     }
 }
@@ -421,10 +421,10 @@ fn final_reads(plan: &Plan, world: &mut World, recorder: &Recorder) -> Result<()
             return Err(format!("A1: {silent:?} didn't answer a linearizable list after all faults had ended").into());
         }
         for (node, uri) in &target.nodes {
-            let endpoint = uri.to_string().parse::<client::Endpoint>()?;
-            let options = client::Options {
+            let endpoint = uri.to_string().parse::<roster_client::Endpoint>()?;
+            let options = roster_client::Options {
                 connector: target.connector.clone(),
-                ..client::Options::default()
+                ..roster_client::Options::default()
             };
             let answer = Client::new(endpoint.into(), options).state_hash(0).await?;
             recorder.record(Event::StateHash(NodeHash {

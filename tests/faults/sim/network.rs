@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures_util::{Stream, stream};
-use roster::transport::Connector;
+use roster_api::transport::Connector;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;

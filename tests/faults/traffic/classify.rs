@@ -5,10 +5,7 @@
 
 use std::error::Error as _;
 
-use roster::{
-    client,
-    wire::{ApiError, Reason, WriteOutcome},
-};
+use roster::wire::{ApiError, Reason, WriteOutcome};
 use tonic::{ConnectError, Status};
 
 use crate::history::Answer;
@@ -62,13 +59,13 @@ pub(super) fn classify_read(status: &Status) -> Answer {
 }
 
 /// Classifies a call of the client library that failed after all its attempts.
-pub(super) fn classify_library_call(error: &client::Error, is_read: bool) -> Answer {
+pub(super) fn classify_library_call(error: &roster_client::Error, is_read: bool) -> Answer {
     if let Some(rejected) = error.detail().and_then(rejected) {
         return rejected;
     }
     let reason = match error.reason() {
         Some(reason) => reason.name().to_owned(),
-        None => format!("{}: {error}", client::code_name(error.code())),
+        None => format!("{}: {error}", roster_client::code_name(error.code())),
     };
     if is_read || error.outcome() == Some(WriteOutcome::NotApplied) {
         Answer::Failed { reason }
@@ -78,7 +75,7 @@ pub(super) fn classify_library_call(error: &client::Error, is_read: bool) -> Ans
 }
 
 fn rejected(detail: &ApiError) -> Option<Answer> {
-    let revision = detail.revision?.as_i64();
+    let revision = i64::try_from(detail.revision?).ok()?;
     REJECTIONS.contains(&detail.reason).then(|| Answer::Rejected {
         revision,
         reason: detail.reason.name().to_owned(),
@@ -118,14 +115,13 @@ fn innermost(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
-    use roster::model::Revision;
 
     use super::*;
 
     fn status(reason: Reason, outcome: Option<WriteOutcome>, revision: Option<u64>) -> Status {
         ApiError {
             outcome,
-            revision: revision.map(Revision),
+            revision,
             ..ApiError::new(reason, "test")
         }
         .into_status()
@@ -163,7 +159,7 @@ mod tests {
     async fn refused_connection_counts_as_unreachable() {
         let address = crate::loopback::free_address();
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
-        let channel = roster::transport::Connector::default().channel(&endpoint);
+        let channel = roster_api::transport::Connector::default().channel(&endpoint);
         let mut leases = roster::wire::v1::leases_client::LeasesClient::new(channel);
         let refused = leases.revoke_lease(roster::wire::v1::RevokeLeaseRequest {
             lease_id: 1,

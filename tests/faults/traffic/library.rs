@@ -8,10 +8,8 @@
 use std::{sync::Arc, time::Duration};
 
 use rand::Rng as _;
-use roster::{
-    client::{Client, Endpoint, Options, Registration, RegistrationState, WatchEvent, Watcher},
-    wire::v1::{self, watch_request::Start as WireStart},
-};
+use roster::wire::v1::{self, watch_request::Start as WireStart};
+use roster_client::{Client, Endpoint, Options, Registration, RegistrationState, WatchEvent, Watcher};
 use tokio::time::Instant;
 
 use super::{

@@ -3,10 +3,8 @@
 use std::time::Duration;
 
 use http::Uri;
-use roster::{
-    transport::Connector,
-    wire::v1::{self, cluster_client::ClusterClient},
-};
+use roster::wire::v1::{self, cluster_client::ClusterClient};
+use roster_api::transport::Connector;
 use tonic::{
     Request, Status,
     transport::{Channel, Endpoint},

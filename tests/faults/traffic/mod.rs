@@ -3,7 +3,7 @@
 //! Each client is one future. Its choices are derived from a seed, the caller provides its connections, and it has
 //! neither threads nor a clock of its own. It therefore runs against real processes as well as in a simulation. Clients
 //! use the generated gRPC stubs of `roster::wire` directly, so that every attempt is recorded. Only
-//! [`Kind::LibraryUser`] uses `roster::client`, which retries by itself, and records what an application can see.
+//! [`Kind::LibraryUser`] uses `roster_client`, which retries by itself, and records what an application can see.
 //!
 //! | module | contents |
 //! |---|---|
@@ -41,11 +41,12 @@ mod tests;
 
 use std::{ops::Range, time::Duration};
 
-use roster::{client::Clock, transport::Connector};
+use roster_api::transport::Connector;
+use roster_client::Clock;
+use session::Session;
 use tokio_util::sync::CancellationToken;
 
 use crate::recorder::Recorder;
-use session::Session;
 
 pub use background_lease::grant_background_lease;
 pub use final_reads::final_reads;

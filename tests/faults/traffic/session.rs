@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The time for which a write with a request id is retried. This constant and the next two do the same as
-/// `roster::client` (`src/client/retry.rs`).
+/// `roster_client` (`crates/client/src/retry.rs`).
 const RETRY_DURATION: Duration = Duration::from_secs(10);
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 const ROUND_PAUSE: std::ops::RangeInclusive<Duration> = Duration::from_millis(25)..=Duration::from_millis(200);

@@ -150,7 +150,7 @@ fn detail() -> ApiError {
     ApiError {
         outcome: Some(WriteOutcome::Unknown),
         leader: Some("n1".into()),
-        revision: Some(Revision(9)),
+        revision: Some(9),
         metadata: [("ttl_ms".to_owned(), "5".to_owned())].into(),
         violations: vec![("instance.key".into(), "must be set".into())],
         retry_after: Some(Duration::from_millis(250)),

@@ -286,7 +286,11 @@ fn resume_during_writes_has_no_gap_or_duplicate() {
                 n += 1;
                 world.apply(
                     0,
-                    vec![crate::watch::world::put("web", &format!("i{}", n % 5), &format!("z{n}"))],
+                    vec![crate::watch::world::put(
+                        "web",
+                        &format!("i{}", n % 5),
+                        &format!("z{n}"),
+                    )],
                 );
             }
         }

@@ -182,14 +182,14 @@ impl Cluster {
         let limit = Duration::from_secs(1);
         match self.kind {
             Kind::Roster => {
-                let options = roster::client::Options {
+                let options = roster_client::Options {
                     timeout: limit,
                     unavailable_timeout: Duration::ZERO,
                     unreachable_timeout: Duration::ZERO,
                     ..Default::default()
                 };
-                let endpoint: roster::client::Endpoint = node.client.parse()?;
-                let client = roster::client::Client::new(endpoint.into(), options);
+                let endpoint: roster_client::Endpoint = node.client.parse()?;
+                let client = roster_client::Client::new(endpoint.into(), options);
                 client.list_namespaces(Default::default()).await?;
             }
             Kind::Etcd => {
@@ -255,8 +255,8 @@ impl Cluster {
         for (at, node) in self.nodes.iter().enumerate() {
             let leads = match self.kind {
                 Kind::Roster => {
-                    let endpoint: roster::client::Endpoint = node.client.parse()?;
-                    let client = roster::client::Client::new(endpoint.into(), roster::client::Options::default());
+                    let endpoint: roster_client::Endpoint = node.client.parse()?;
+                    let client = roster_client::Client::new(endpoint.into(), roster_client::Options::default());
                     client.node_status().await?.role == "leader"
                 }
                 Kind::Etcd => {

@@ -1,27 +1,11 @@
 //! The load of a scale run: renewals, writes, lists and watches.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, sync::{Arc, Mutex, PoisonError, atomic::{AtomicBool, AtomicU64, Ordering}}, time::{Duration, Instant, SystemTime, UNIX_EPOCH}};
 
 use rand::Rng as _;
-use roster::{
-    cli::bench::sample,
-    client::{Client, WatchEvent, Watcher},
-    wire::{
-        time::duration_to_proto,
-        v1::{self, renew_result::Outcome},
-    },
-};
-use tokio::{
-    task::JoinSet,
-    time::{Interval, interval, interval_at},
-};
+use roster::{cli::bench::sample, wire::{time::duration_to_proto, v1::{self, renew_result::Outcome}}};
+use roster_client::{Client, WatchEvent, Watcher};
+use tokio::{task::JoinSet, time::{Interval, interval, interval_at}};
 
 use super::samples::{Kind, Samples};
 use crate::problem::{Problem, While as _};
@@ -168,7 +152,7 @@ impl Load {
         }
     }
 
-    async fn register(&self, number: usize) -> Result<(), roster::client::Error> {
+    async fn register(&self, number: usize) -> Result<(), roster_client::Error> {
         let request = v1::RegisterRequest {
             instance: Some(sample(Self::own_key(number))),
             hold: Some(v1::register_request::Hold::OwnLease(v1::OwnLease {
@@ -179,7 +163,7 @@ impl Load {
         self.client.register(request).await.map(drop)
     }
 
-    async fn deregister(&self, number: usize) -> Result<(), roster::client::Error> {
+    async fn deregister(&self, number: usize) -> Result<(), roster_client::Error> {
         let request = v1::DeregisterRequest {
             key: Some(Self::own_key(number)),
             ..Default::default()
@@ -188,7 +172,7 @@ impl Load {
     }
 
     /// Updates a random instance. Half of the updates are to watched services.
-    async fn update(&self) -> Result<(), roster::client::Error> {
+    async fn update(&self) -> Result<(), roster_client::Error> {
         let (service, number) = {
             let mut chance = rand::rng();
             let services = if chance.random() { self.watched } else { self.services };

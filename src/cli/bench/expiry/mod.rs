@@ -9,6 +9,7 @@ use std::{
 
 use clap::Args;
 use futures_util::{StreamExt as _, future::try_join_all, stream};
+use roster_client::Client;
 use serde_json::Map;
 use tokio::task::JoinSet;
 use tonic::{Streaming, transport::Channel};
@@ -25,7 +26,6 @@ use super::{
     target::with_timeout,
 };
 use crate::{
-    client::Client,
     model::limits::{LEASES_MAX, RENEWAL_IDS_MAX},
     wire::{
         time::duration_to_proto,
@@ -138,7 +138,7 @@ impl ExpiryBench {
                         hold: Some(Hold::OwnLease(v1::OwnLease {
                             ttl: Some(duration_to_proto(ttl)),
                         })),
-                        request_id: crate::client::request_id(),
+                        request_id: roster_client::request_id(),
                         ..Default::default()
                     };
                     let mut client = RegistryClient::new(target.channel(number));

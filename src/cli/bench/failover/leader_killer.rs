@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use roster_client::Client;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::super::{
@@ -12,7 +13,6 @@ use super::super::{
     measure::{Gaps, Schedule},
     target::{Member, members},
 };
-use crate::client::Client;
 
 /// The maximum time until the cluster is healthy before a kill, and until it acknowledges calls again after one.
 pub(super) const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);

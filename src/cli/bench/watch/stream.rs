@@ -6,19 +6,17 @@ use std::{
 };
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use roster_client::code_name;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
 use super::super::measure::{CallError, Deliveries, Faults, LiveCounters, Mark, Schedule, Tally, WriteCounts, micros};
-use crate::{
-    client::code_name,
-    wire::{
-        error::ApiError,
-        raw,
-        unread::registry_client::RegistryClient,
-        v1::{self, watch_many_request::Request, watch_request::Start, watch_response::Kind},
-    },
+use crate::wire::{
+    error::ApiError,
+    raw,
+    unread::registry_client::RegistryClient,
+    v1::{self, watch_many_request::Request, watch_request::Start, watch_response::Kind},
 };
 
 /// The field numbers of the record in a change, and of the version, which contains the mark, in a record.

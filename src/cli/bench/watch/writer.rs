@@ -48,7 +48,7 @@ impl Writer {
                 ..self.record_factory.instance(&self.service, id)
             }),
             hold: Some(Hold::LeaseId(self.lease_id)),
-            request_id: crate::client::request_id(),
+            request_id: roster_client::request_id(),
             ..Default::default()
         }
     }

@@ -18,7 +18,7 @@ use std::{
 };
 
 use rand::{SeedableRng as _, rngs::StdRng};
-use roster::transport::Connector;
+use roster_api::transport::Connector;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},

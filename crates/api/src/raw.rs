@@ -1,17 +1,17 @@
 //! Variants of the most frequent responses that contain records, headers and positions as encoded bytes.
 //!
-//! Each record is encoded only once ([`super::instance::encoded`]) and then sent to all readers. On the wire, a `bytes`
+//! Each record is encoded only once and then sent to all readers. On the wire, a `bytes`
 //! field is the same as the message that was encoded into it. So receivers can decode each type as the message with the
 //! same name in `roster.v1`. The field numbers must be those of `proto/roster/v1`, which a test checks.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::{
     DecodeError, Message,
-    encoding::{DecodeContext, WireType},
+    encoding::{self, DecodeContext, WireType},
 };
 use tonic_types::pb::Status;
 
-use super::{v1, writer::Writer};
+use crate::v1;
 
 /// A `roster.v1.RegisterResponse`.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -115,13 +115,9 @@ pub struct SharedWatchResponse {
 /// Returns the encoded `changes` field of a [`WatchResponse`] with these encoded changes.
 #[must_use]
 pub fn changes_field(changes: &[Bytes]) -> Bytes {
-    // The tag takes one byte, the length up to five.
-    let bytes = changes.iter().map(|change| change.len() + 6).sum();
-    let mut field = Writer::with_capacity(bytes);
-    for change in changes {
-        field.block(4, change);
-    }
-    field.into_bytes()
+    let mut field = Vec::with_capacity(encoding::bytes::encoded_len_repeated(4, changes));
+    encoding::bytes::encode_repeated(4, changes, &mut field);
+    field.into()
 }
 
 impl Message for SharedWatchResponse {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use roster_api::error::{Reason, WriteOutcome};
 use tokio::time::Instant;
 
-use super::error::Error;
-use crate::wire::error::{Reason, WriteOutcome};
+use crate::error::Error;
 
 /// The first pause between two rounds. A round tries each node once.
 const PAUSE_MIN: Duration = Duration::from_millis(25);
@@ -18,7 +18,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 /// packets, must not use up the whole deadline.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// The time limit for retries of a write. The cluster recognizes a `request_id` for 60 s.
-pub(super) const WRITE_RETRY_MAX: Duration = Duration::from_secs(50);
+pub(crate) const WRITE_RETRY_MAX: Duration = Duration::from_secs(50);
 /// The time for which a `request_id` is certainly remembered. After that, newer ones may have replaced it.
 const REMEMBERED_MIN: Duration = Duration::from_secs(10);
 /// The minimum time for an attempt. If less is left, the call fails without another attempt.
@@ -28,27 +28,27 @@ const ATTEMPTS_MAX: u32 = 1_000;
 
 /// The kind of a call. Calls of both kinds can be repeated, because writes have a `request_id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CallKind {
+pub(crate) enum CallKind {
     Read,
     Write,
 }
 
 /// The time limits of a call, each for all attempts together.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TimeLimit {
+pub(crate) struct TimeLimit {
     /// The limit that always applies.
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
     /// The limit while nodes report that they are unavailable.
-    pub(super) unavailable: Duration,
+    pub(crate) unavailable: Duration,
     /// The limit while no connection succeeds.
-    pub(super) unreachable: Duration,
+    pub(crate) unreachable: Duration,
     /// The seed for the jitter of the pauses; random if `None`.
-    pub(super) jitter_seed: Option<u64>,
+    pub(crate) jitter_seed: Option<u64>,
 }
 
 /// The decision after a failed attempt.
 #[derive(Debug)]
-pub(super) enum Next {
+pub(crate) enum Next {
     /// Try the next node after this pause.
     Again(Duration),
     /// Return this error to the caller.
@@ -56,7 +56,7 @@ pub(super) enum Next {
 }
 
 /// Returns the pauses between rounds: an endless exponential backoff with jitter.
-pub(super) fn pauses(longest: Duration, jitter_seed: Option<u64>) -> ExponentialBackoff {
+pub(crate) fn pauses(longest: Duration, jitter_seed: Option<u64>) -> ExponentialBackoff {
     let pauses = ExponentialBuilder::new()
         .with_jitter()
         .with_min_delay(PAUSE_MIN.min(longest))
@@ -70,7 +70,7 @@ pub(super) fn pauses(longest: Duration, jitter_seed: Option<u64>) -> Exponential
 
 /// The attempts of one call.
 #[derive(Debug)]
-pub(super) struct Attempts {
+pub(crate) struct Attempts {
     kind: CallKind,
     time_limit: TimeLimit,
     started: Instant,
@@ -88,7 +88,7 @@ pub(super) struct Attempts {
 }
 
 impl Attempts {
-    pub(super) fn new(kind: CallKind, mut time_limit: TimeLimit, nodes: usize, now: Instant) -> Self {
+    pub(crate) fn new(kind: CallKind, mut time_limit: TimeLimit, nodes: usize, now: Instant) -> Self {
         if kind == CallKind::Write {
             time_limit.timeout = time_limit.timeout.min(WRITE_RETRY_MAX);
         }
@@ -107,12 +107,12 @@ impl Attempts {
     }
 
     /// Returns whether a failed attempt may have been applied.
-    pub(super) fn may_be_applied(&self) -> bool {
+    pub(crate) fn may_be_applied(&self) -> bool {
         self.unknown
     }
 
     /// Returns the time limit for an attempt that starts now.
-    pub(super) fn limit(&self, now: Instant) -> Duration {
+    pub(crate) fn limit(&self, now: Instant) -> Duration {
         let mut limit = self.left(self.time_limit.timeout, now).min(ATTEMPT_MAX);
         if self.last_unavailable {
             limit = limit.min(self.left(self.time_limit.unavailable, now).max(ATTEMPT_MIN));
@@ -125,7 +125,7 @@ impl Attempts {
     }
 
     /// Records a failed attempt and decides what to do next.
-    pub(super) fn after(&mut self, error: Error, now: Instant) -> Next {
+    pub(crate) fn after(&mut self, error: Error, now: Instant) -> Next {
         self.failed += 1;
         self.unknown |= !error.is_not_applied();
         self.only_unreachable &= matches!(error, Error::Unreachable { .. });
@@ -177,7 +177,7 @@ impl Attempts {
 
     /// Adds the outcome of a write to the error. It is unknown if any attempt may have been applied, unless the state
     /// machine rejected the write: all attempts share that outcome, while it is remembered.
-    pub(super) fn with_known_outcome(&self, error: Error, now: Instant) -> Error {
+    pub(crate) fn with_known_outcome(&self, error: Error, now: Instant) -> Error {
         let is_shared = error.is_rejection() && now.saturating_duration_since(self.started) <= REMEMBERED_MIN;
         match self.kind {
             CallKind::Read => error,
@@ -190,7 +190,7 @@ impl Attempts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::error::ApiError;
+    use roster_api::error::ApiError;
 
     const TIME_LIMIT: TimeLimit = TimeLimit {
         timeout: Duration::from_secs(10),

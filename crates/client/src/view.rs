@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use crate::wire::v1::{self, change};
+use roster_api::v1::{self, change};
 
 /// Namespace, service and id of an instance.
 type Key = (String, String, String);
@@ -49,14 +49,14 @@ impl View {
         self.position.as_ref()
     }
 
-    pub(super) fn advance_to(&mut self, position: Option<v1::Position>) {
+    pub(crate) fn advance_to(&mut self, position: Option<v1::Position>) {
         if position.is_some() {
             self.position = position;
         }
     }
 
     /// Applies the messages of one step.
-    pub(super) fn apply_step(&mut self, snapshot: bool, messages: &[v1::WatchResponse]) {
+    pub(crate) fn apply_step(&mut self, snapshot: bool, messages: &[v1::WatchResponse]) {
         if snapshot {
             self.instances.clear();
         }

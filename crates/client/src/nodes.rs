@@ -10,14 +10,14 @@ use std::{
 };
 
 use rand::Rng as _;
+use roster_api::transport::Connector;
 use tonic::transport::Channel;
 
-use super::{
+use crate::{
     endpoints::{Endpoint, Endpoints},
     error::Error,
     handle::Options,
 };
-use crate::transport::Connector;
 
 /// The interval of HTTP/2 pings on a connection in use. Without them, streams would wait forever on a connection that
 /// died silently.
@@ -35,7 +35,7 @@ struct Connection {
 }
 
 /// The connections of a client, shared by its clones.
-pub(super) struct Nodes {
+pub(crate) struct Nodes {
     endpoints: Endpoints,
     connect_timeout: Duration,
     connector: Connector,
@@ -55,7 +55,7 @@ impl fmt::Debug for Nodes {
 impl Nodes {
     /// Opens no connection yet. With `spread`, each client starts at a random node, so that they don't all use the
     /// first.
-    pub(super) fn new(endpoints: Endpoints, options: &Options) -> Arc<Self> {
+    pub(crate) fn new(endpoints: Endpoints, options: &Options) -> Arc<Self> {
         let connections: Vec<Connection> = endpoints
             .as_slice()
             .iter()
@@ -78,22 +78,22 @@ impl Nodes {
         })
     }
 
-    pub(super) fn endpoints(&self) -> &Endpoints {
+    pub(crate) fn endpoints(&self) -> &Endpoints {
         &self.endpoints
     }
 
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.connections.len()
     }
 
     /// Returns the node that the next call goes to.
-    pub(super) fn current(&self) -> Node {
+    pub(crate) fn current(&self) -> Node {
         Node(self.current.load(Ordering::Relaxed) % self.count())
     }
 
     /// Directs further calls of this client to the node after `failed`. If another call has already moved on from
     /// `failed`, this changes nothing.
-    pub(super) fn move_on_from(&self, failed: Node) -> Node {
+    pub(crate) fn move_on_from(&self, failed: Node) -> Node {
         let next = (failed.0 + 1) % self.count();
         // The exchange fails if another call has already moved on.
         let moved = self
@@ -103,12 +103,12 @@ impl Nodes {
         Node(next)
     }
 
-    pub(super) fn endpoint(&self, node: Node) -> &Endpoint {
+    pub(crate) fn endpoint(&self, node: Node) -> &Endpoint {
         &self.connections[node.0 % self.count()].endpoint
     }
 
     /// Returns the connection to a node. It opens on first use, and reopens after a failure.
-    pub(super) fn channel(&self, node: Node) -> Result<Channel, Error> {
+    pub(crate) fn channel(&self, node: Node) -> Result<Channel, Error> {
         let connection = &self.connections[node.0 % self.count()];
         if let Some(channel) = connection.channel.get() {
             return Ok(channel.clone());

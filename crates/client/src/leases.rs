@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use roster_api::v1::{self, leases_client::LeasesClient, renew_result::Outcome};
 use tokio::time::Instant;
 
-use super::{error::Error, handle::Client, retry::CallKind};
-use crate::wire::v1::{self, leases_client::LeasesClient, renew_result::Outcome};
+use crate::{error::Error, handle::Client, retry::CallKind};
 
 /// The longest pause before leases that couldn't be confirmed are renewed again.
 const PAUSE_MAX: Duration = Duration::from_millis(400);

@@ -18,11 +18,7 @@ use prost::Message as _;
 use tonic::Code;
 use tonic_types::pb;
 
-use super::{
-    FieldErrors,
-    time::{duration_from_proto, duration_to_proto},
-};
-use crate::model::Revision;
+use crate::time::{duration_from_proto, duration_to_proto};
 
 /// The domain of all reasons.
 pub const DOMAIN: &str = "roster";
@@ -180,7 +176,7 @@ pub struct ApiError {
     /// The name of the leader, if it is known and relevant.
     pub leader: Option<String>,
     /// The revision of the registry or the record, if it is known and relevant.
-    pub revision: Option<Revision>,
+    pub revision: Option<u64>,
     /// Other metadata. `outcome`, `leader` and `revision` have their own fields above.
     pub metadata: BTreeMap<String, String>,
     /// The path and the problem of each invalid field.
@@ -233,10 +229,10 @@ impl ApiError {
     pub fn into_proto(self) -> pb::Status {
         let mut details = Vec::new();
         let mut metadata = self.metadata;
-        let mut tell = |key: &str, value: Option<String>| value.map(|value| metadata.insert(key.into(), value));
-        tell(OUTCOME, self.outcome.map(|outcome| outcome.name().into()));
-        tell(LEADER, self.leader);
-        tell(REVISION, self.revision.map(|revision| revision.to_string()));
+        let mut insert = |key: &str, value: Option<String>| value.map(|value| metadata.insert(key.into(), value));
+        insert(OUTCOME, self.outcome.map(|outcome| outcome.name().into()));
+        insert(LEADER, self.leader);
+        insert(REVISION, self.revision.map(|revision| revision.to_string()));
         pack(
             &mut details,
             &pb::ErrorInfo {
@@ -313,10 +309,7 @@ impl ApiError {
             message: status.message.clone(),
             outcome: metadata.remove(OUTCOME).and_then(|name| WriteOutcome::from_name(&name)),
             leader: metadata.remove(LEADER),
-            revision: metadata
-                .remove(REVISION)
-                .and_then(|number| number.parse().ok())
-                .map(Revision),
+            revision: metadata.remove(REVISION).and_then(|number| number.parse().ok()),
             metadata,
             violations: violations
                 .into_iter()
@@ -331,19 +324,6 @@ impl ApiError {
             resource: unpack::<pb::ResourceInfo>(status)
                 .map(|resource| (resource.resource_type, resource.resource_name)),
         })
-    }
-}
-
-impl From<FieldErrors> for ApiError {
-    /// Returns an INVALID_FIELD error. For a write, the caller must set the outcome.
-    fn from(errors: FieldErrors) -> Self {
-        let mut detail = Self::new(Reason::InvalidField, errors.to_string());
-        detail.violations = errors
-            .violations()
-            .iter()
-            .map(|field| (field.path.clone(), field.problem.clone()))
-            .collect();
-        detail
     }
 }
 

@@ -1,10 +1,11 @@
 //! The calls of the `Registry` service, except for watches.
 
-use super::{call::TimedResponse, error::Error, handle::Client, retry::CallKind};
-use crate::wire::{
+use roster_api::{
     error::Reason,
     v1::{self, registry_client::RegistryClient},
 };
+
+use crate::{call::TimedResponse, error::Error, handle::Client, retry::CallKind};
 
 /// The maximum number of attempts to read a list whose pages expire.
 const LIST_ATTEMPTS_MAX: u32 = 5;
@@ -24,7 +25,7 @@ impl Client {
         self.register_timed(request).await.map(|timed| timed.response)
     }
 
-    pub(super) async fn register_timed(
+    pub(crate) async fn register_timed(
         &self,
         request: v1::RegisterRequest,
     ) -> Result<TimedResponse<v1::RegisterResponse>, Error> {
@@ -142,7 +143,7 @@ impl Client {
     }
 
     /// Reads all pages and joins them.
-    pub(super) async fn all_pages<Q, R>(
+    pub(crate) async fn all_pages<Q, R>(
         &self,
         request: Q,
         read: impl AsyncFn(&Self, Q) -> Result<R, Error>,
@@ -172,13 +173,13 @@ impl Client {
 }
 
 /// A request for one page of a list.
-pub(super) trait PageRequest: Clone {
+pub(crate) trait PageRequest: Clone {
     /// Returns the same request for the page that `token` identifies.
     fn after(self, token: String) -> Self;
 }
 
 /// A response with one page of a list.
-pub(super) trait Page {
+pub(crate) trait Page {
     /// Takes the token of the next page out of this one. It is empty if this is the last page.
     fn take_token(&mut self) -> String;
     /// Appends the next page to this one.

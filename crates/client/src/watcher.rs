@@ -7,13 +7,13 @@
 use std::time::Duration;
 
 use backon::ExponentialBackoff;
-use tonic::{Code, Request, Streaming};
-
-use super::{clock::Moment, endpoints::Endpoint, error::Error, handle::Client, nodes::Node, view::View};
-use crate::wire::{
+use roster_api::{
     time::duration_from_proto,
     v1::{self, registry_client::RegistryClient, watch_request::Start, watch_response::Kind},
 };
+use tonic::{Code, Request, Streaming};
+
+use crate::{clock::Moment, endpoints::Endpoint, error::Error, handle::Client, nodes::Node, view::View};
 
 /// The interval at which nodes send `PROGRESS` messages if the request specifies none.
 const PROGRESS_DEFAULT: Duration = Duration::from_secs(2);

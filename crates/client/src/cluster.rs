@@ -1,9 +1,9 @@
 //! The calls of the `Cluster` service and of the gRPC health service.
 
+use roster_api::v1::{self, cluster_client::ClusterClient};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_client::HealthClient};
 
-use super::{error::Error, handle::Client, retry::CallKind};
-use crate::wire::v1::{self, cluster_client::ClusterClient};
+use crate::{error::Error, handle::Client, retry::CallKind};
 
 impl Client {
     /// Returns the status of one node, from its own state. Use [`Client::only`] to choose the node.

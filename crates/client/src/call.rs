@@ -2,16 +2,16 @@
 
 use std::{future::Future, time::Duration};
 
+use roster_api::v1;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, transport::Channel};
 
-use super::{
+use crate::{
     clock::Moment,
     error::Error,
     handle::Client,
     retry::{Attempts, CallKind, Next, WRITE_RETRY_MAX},
 };
-use crate::wire::v1;
 
 /// The time that the client waits beyond an attempt's deadline. tonic enforces the deadline at both ends of the
 /// connection, so this limit is only a safeguard.
@@ -20,12 +20,12 @@ const GRACE: Duration = Duration::from_millis(50);
 /// A response, with the time just before its attempt was sent. Leases count from that time, because a repeated attempt
 /// renews them, too.
 #[derive(Clone, Debug)]
-pub(super) struct TimedResponse<R> {
-    pub(super) response: R,
-    pub(super) sent_at: Moment,
+pub(crate) struct TimedResponse<R> {
+    pub(crate) response: R,
+    pub(crate) sent_at: Moment,
     /// True if an earlier attempt may have been applied. The response then describes the outcome of that attempt, which
     /// may be outdated.
-    pub(super) is_repeated: bool,
+    pub(crate) is_repeated: bool,
 }
 
 /// Returns a new `request_id`, for calls that are made without this client.
@@ -35,7 +35,7 @@ pub fn request_id() -> String {
 }
 
 /// A write, which carries the same `request_id` in all attempts.
-pub(super) trait Write: Clone {
+pub(crate) trait Write: Clone {
     fn request_id(&mut self) -> &mut String;
 }
 
@@ -61,7 +61,7 @@ writes!(
 
 impl Client {
     /// Makes a call that changes the registry.
-    pub(super) async fn write<Q, R, F>(
+    pub(crate) async fn write<Q, R, F>(
         &self,
         mut request: Q,
         send: impl Fn(Channel, Request<Q>) -> F,
@@ -78,7 +78,7 @@ impl Client {
     }
 
     /// Makes a call that may be repeated without a `request_id`.
-    pub(super) async fn call<Q, R, F>(
+    pub(crate) async fn call<Q, R, F>(
         &self,
         kind: CallKind,
         request: Q,

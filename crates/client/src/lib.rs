@@ -9,7 +9,7 @@
 //! * [`Watcher`]: a watch that continues at another node when its own fails, with a view of the selected instances.
 //!
 //! A view never contains part of a snapshot, and a lease counts as renewed only once a node has acknowledged the
-//! renewal. The library uses the API's own messages ([`crate::wire::v1`]) as its types.
+//! renewal. The library uses the API's own messages ([`roster_api::v1`]) as its types.
 
 mod call;
 mod clock;
@@ -34,5 +34,6 @@ pub use handle::{Client, Options};
 pub use keep_alive::{KeepAlive, KeepAliveEvent};
 pub use nodes::Node;
 pub use registration::{Registration, RegistrationState};
+pub use roster_api as api;
 pub use view::View;
 pub use watcher::{Step, WatchEvent, Watcher};

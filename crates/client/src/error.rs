@@ -2,9 +2,8 @@
 
 use std::{error::Error as _, time::Duration};
 
+use roster_api::error::{ApiError, Reason, WriteOutcome};
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
-
-use crate::wire::error::{ApiError, Reason, WriteOutcome};
 
 /// A failed call.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -105,7 +104,7 @@ pub fn code_name(code: Code) -> &'static str {
 }
 
 impl Error {
-    pub(super) fn unreachable(endpoint: String, problem: String) -> Self {
+    pub(crate) fn unreachable(endpoint: String, problem: String) -> Self {
         Self::Unreachable {
             endpoint,
             problem,
@@ -114,7 +113,7 @@ impl Error {
     }
 
     /// Returns the error for a stream that the node closed without a status.
-    pub(super) fn ended(endpoint: String) -> Self {
+    pub(crate) fn ended(endpoint: String) -> Self {
         Self::ConnectionLost {
             endpoint,
             problem: "the node closed the stream".into(),
@@ -123,7 +122,8 @@ impl Error {
     }
 
     /// Converts a status that `endpoint` returned, or that tonic created, after the given time.
-    pub(crate) fn from_status(status: &Status, endpoint: String, waited: Duration) -> Self {
+    #[must_use]
+    pub fn from_status(status: &Status, endpoint: String, waited: Duration) -> Self {
         if let Some(detail) = ApiError::from_status(status) {
             return Self::Api {
                 endpoint,
@@ -162,7 +162,7 @@ impl Error {
     }
 
     /// Converts the status in a watch's `CANCELED` message.
-    pub(super) fn from_message(status: &tonic_types::Status, endpoint: String) -> Self {
+    pub(crate) fn from_message(status: &tonic_types::Status, endpoint: String) -> Self {
         match ApiError::from_proto(status) {
             Some(detail) => Self::Api {
                 endpoint,
@@ -240,7 +240,7 @@ impl Error {
     }
 
     /// Returns whether the same call may succeed at another node.
-    pub(super) fn may_succeed_elsewhere(&self) -> bool {
+    pub(crate) fn may_succeed_elsewhere(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::ConnectionLost { .. } | Self::Timeout { .. } => true,
             Self::Api { detail, .. } => {
@@ -256,7 +256,7 @@ impl Error {
     }
 
     /// Returns whether *this* attempt of a write certainly wasn't applied.
-    pub(super) fn is_not_applied(&self) -> bool {
+    pub(crate) fn is_not_applied(&self) -> bool {
         match self {
             // Nothing was sent.
             Self::Unreachable { .. } => true,
@@ -278,12 +278,12 @@ impl Error {
     }
 
     /// Returns whether the state machine rejected a write.
-    pub(super) fn is_rejection(&self) -> bool {
+    pub(crate) fn is_rejection(&self) -> bool {
         self.reason().is_some_and(Reason::is_rejection)
     }
 
     /// Adds what is known about the outcome of a write.
-    pub(super) fn with_outcome(mut self, known: WriteOutcome) -> Self {
+    pub(crate) fn with_outcome(mut self, known: WriteOutcome) -> Self {
         match &mut self {
             Self::Api { detail, .. } => detail.outcome = Some(known),
             Self::Grpc { outcome, .. }

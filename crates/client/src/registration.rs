@@ -17,21 +17,21 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use roster_api::{
+    error::{Reason, WriteOutcome},
+    time::{duration_from_proto, duration_to_proto},
+    v1::{self, register_request::Hold},
+};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tonic::Code;
 
-use super::{
+use crate::{
     call::{TimedResponse, request_id},
     clock::Moment,
     error::Error,
     handle::Client,
     keep_alive::{LeaseRenewer, RenewalEnd, RenewalEvent, held_until},
-};
-use crate::wire::{
-    error::{Reason, WriteOutcome},
-    time::{duration_from_proto, duration_to_proto},
-    v1::{self, register_request::Hold},
 };
 
 /// The longest pause between two attempts to register.
@@ -462,7 +462,7 @@ fn is_final(error: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::error::ApiError;
+    use roster_api::error::ApiError;
 
     #[test]
     fn inactive_format_is_not_final() {

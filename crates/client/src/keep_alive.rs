@@ -7,17 +7,17 @@
 
 use std::time::Duration;
 
+use roster_api::{
+    error::{ApiError, Reason},
+    time::duration_from_proto,
+    v1::{self, leases_client::LeasesClient, renew_result::Outcome},
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Streaming};
 
-use super::{clock::Moment, error::Error, handle::Client, nodes::Node};
-use crate::wire::{
-    error::{ApiError, Reason},
-    time::duration_from_proto,
-    v1::{self, leases_client::LeasesClient, renew_result::Outcome},
-};
+use crate::{clock::Moment, error::Error, handle::Client, nodes::Node};
 
 /// The longest time that a node takes to respond to a renewal, if only with `UNCONFIRMED`. It is a quarter of the TTL
 /// if that is shorter.
@@ -35,13 +35,13 @@ const EVENTS_MAX: usize = 64;
 const MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the time from which a lease counts as lost if the renewal sent at `sent_at` is the last acknowledged one.
-pub(super) fn held_until(sent_at: Moment, ttl: Duration) -> Moment {
+pub(crate) fn held_until(sent_at: Moment, ttl: Duration) -> Moment {
     sent_at.after(ttl.saturating_sub(ttl / 100 + MARGIN))
 }
 
 /// The reason why renewals ended.
 #[derive(Debug)]
-pub(super) enum RenewalEnd {
+pub(crate) enum RenewalEnd {
     /// The lease no longer exists.
     Gone,
     /// The lease has fewer instances than its owner registered.
@@ -53,7 +53,7 @@ pub(super) enum RenewalEnd {
 }
 
 /// An event while a lease is being renewed.
-pub(super) enum RenewalEvent<'a> {
+pub(crate) enum RenewalEvent<'a> {
     /// A renewal was acknowledged, and the lease is held until the given time.
     Renewed(&'a v1::RenewResponse, Moment),
     /// A node failed to renew the lease, and the next one is tried.
@@ -62,7 +62,7 @@ pub(super) enum RenewalEvent<'a> {
 
 /// The renewals of one lease. Dropping the future of [`LeaseRenewer::run`] loses no state, so `run` can be called again.
 #[derive(Debug)]
-pub(super) struct LeaseRenewer {
+pub(crate) struct LeaseRenewer {
     client: Client,
     lease_id: i64,
     ttl: Duration,
@@ -85,7 +85,7 @@ enum SessionEnd {
 
 impl LeaseRenewer {
     /// Prepares to renew a lease that was granted or renewed by a request sent at `sent_at`.
-    pub(super) fn new(client: Client, lease_id: i64, ttl: Duration, sent_at: Moment) -> Self {
+    pub(crate) fn new(client: Client, lease_id: i64, ttl: Duration, sent_at: Moment) -> Self {
         Self {
             client,
             lease_id,
@@ -97,24 +97,24 @@ impl LeaseRenewer {
         }
     }
 
-    pub(super) fn expecting(mut self, instances: i32) -> Self {
+    pub(crate) fn expecting(mut self, instances: i32) -> Self {
         self.expected = instances;
         self
     }
 
     /// Makes the first renewal due immediately.
-    pub(super) fn at_once(mut self) -> Self {
+    pub(crate) fn at_once(mut self) -> Self {
         self.renew_after = Duration::ZERO;
         self
     }
 
     /// Returns the time until which the lease is certainly held.
-    pub(super) fn held_until(&self) -> Moment {
+    pub(crate) fn held_until(&self) -> Moment {
         held_until(self.sent_at, self.ttl)
     }
 
     /// Renews the lease until it ends or may have ended.
-    pub(super) async fn run(&mut self, mut observe: impl FnMut(RenewalEvent<'_>)) -> RenewalEnd {
+    pub(crate) async fn run(&mut self, mut observe: impl FnMut(RenewalEvent<'_>)) -> RenewalEnd {
         let longest_pause = PAUSE_MAX.min(self.ttl / 10);
         let mut rounds = self.client.pauses(longest_pause);
         let mut failed = 0_usize;

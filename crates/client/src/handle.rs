@@ -3,14 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use backon::ExponentialBackoff;
+use roster_api::transport::Connector;
 
-use super::{
+use crate::{
     clock::{Clock, Moment},
     endpoints::{DEFAULT_ENDPOINTS, Endpoint, Endpoints},
     nodes::{Node, Nodes},
     retry::{TimeLimit, pauses},
 };
-use crate::transport::Connector;
 
 /// The options of a client.
 #[derive(Clone, Debug)]
@@ -110,11 +110,11 @@ impl Client {
         self.nodes.endpoint(node)
     }
 
-    pub(super) fn nodes(&self) -> &Nodes {
+    pub(crate) fn nodes(&self) -> &Nodes {
         &self.nodes
     }
 
-    pub(super) fn time_limit(&self) -> TimeLimit {
+    pub(crate) fn time_limit(&self) -> TimeLimit {
         TimeLimit {
             timeout: self.options.timeout,
             unavailable: self.options.unavailable_timeout,
@@ -124,12 +124,12 @@ impl Client {
     }
 
     /// Returns the current time on the client's clock.
-    pub(super) fn now(&self) -> Moment {
+    pub(crate) fn now(&self) -> Moment {
         self.options.clock.now()
     }
 
     /// Returns the pauses between rounds of attempts, which grow up to `longest`.
-    pub(super) fn pauses(&self, longest: Duration) -> ExponentialBackoff {
+    pub(crate) fn pauses(&self, longest: Duration) -> ExponentialBackoff {
         pauses(longest, self.options.jitter_seed)
     }
 }

@@ -1,0 +1,25 @@
+//! Compares the committed code in `generated/` with `proto/`. `UPDATE_GOLDEN=1` writes it again.
+
+use std::{env, error::Error, fs};
+
+const COMMITTED: &str = "generated/roster.v1.rs";
+
+#[test]
+fn generated_code_matches_proto_files() -> Result<(), Box<dyn Error>> {
+    let out = tempfile::tempdir()?;
+    tonic_prost_build::configure()
+        .build_server(false)
+        .btree_map(".roster")
+        .extern_path(".google.rpc.Status", "::tonic_types::Status")
+        .out_dir(out.path())
+        .compile_fds(protox::compile(["roster/v1/roster.proto"], ["../../proto"])?)?;
+    let generated = fs::read_to_string(out.path().join("roster.v1.rs"))?;
+    if generated != fs::read_to_string(COMMITTED)? {
+        assert!(
+            env::var_os("UPDATE_GOLDEN").is_some(),
+            "{COMMITTED} is out of date: run scripts/fix"
+        );
+        fs::write(COMMITTED, generated)?;
+    }
+    Ok(())
+}
