@@ -160,7 +160,7 @@ pub enum WatchStart {
         revision: Revision,
     },
     /// Start with the next change.
-    MonotonicTime,
+    Now,
 }
 
 impl Node {
@@ -335,7 +335,7 @@ impl Node {
         }
         let (start, reset) = match start {
             WatchStart::Snapshot => (Start::Snapshot, None),
-            WatchStart::MonotonicTime => (Start::MonotonicTime, None),
+            WatchStart::Now => (Start::Now, None),
             WatchStart::After { cluster_id, .. } if cluster_id != Some(self.0.cluster_id) => {
                 (Start::Snapshot, Some(ResetReason::OtherCluster))
             }

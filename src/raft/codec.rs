@@ -254,8 +254,8 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
 
 /// Encodes a record. The log and the messages to followers contain the same bytes.
 pub(super) fn record_to_bytes(record: &Record) -> Bytes {
-    use internal::log_record::Payload as AttemptResult;
-    let encode = |payload: AttemptResult| {
+    use internal::log_record::Payload as Proto;
+    let encode = |payload: Proto| {
         let record = internal::LogRecord {
             term: record.log_id.committed_leader_id().term,
             leader_id: 0,
@@ -265,12 +265,12 @@ pub(super) fn record_to_bytes(record: &Record) -> Bytes {
         Bytes::from(record.encode_to_vec())
     };
     match &record.payload {
-        EntryPayload::Blank => encode(AttemptResult::Blank(internal::Blank {})),
+        EntryPayload::Blank => encode(Proto::Blank(internal::Blank {})),
         EntryPayload::Normal(entry) => entry.record(|entry: &Entry, commands: &[Bytes]| {
             let term = Term(record.log_id.committed_leader_id().term);
             log::entry_record(term, LogIndex(record.log_id.index()), entry, commands)
         }),
-        EntryPayload::Membership(membership) => encode(AttemptResult::Membership(membership_to_proto(membership))),
+        EntryPayload::Membership(membership) => encode(Proto::Membership(membership_to_proto(membership))),
     }
 }
 
@@ -312,7 +312,7 @@ fn last_format(records: &[Record]) -> Option<Format> {
 
 /// Decodes a record.
 pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, Malformed> {
-    use internal::log_record::Payload as AttemptResult;
+    use internal::log_record::Payload as Proto;
     let internal::LogRecord {
         term,
         leader_id: _, // The term alone identifies the leadership.
@@ -321,11 +321,9 @@ pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, Malformed> {
     } = decode_known(bytes.clone())?;
     let id = log_id(number("term", term)?, number("log index", index)?);
     let payload: Payload = match payload {
-        Some(AttemptResult::Blank(internal::Blank {})) => EntryPayload::Blank,
-        Some(AttemptResult::Entry(entry)) => {
-            EntryPayload::Normal(LogEntry::from_record(log::entry_from_proto(entry)?, bytes))
-        }
-        Some(AttemptResult::Membership(membership)) => EntryPayload::Membership(membership_from_proto(membership)?),
+        Some(Proto::Blank(internal::Blank {})) => EntryPayload::Blank,
+        Some(Proto::Entry(entry)) => EntryPayload::Normal(LogEntry::from_record(log::entry_from_proto(entry)?, bytes)),
+        Some(Proto::Membership(membership)) => EntryPayload::Membership(membership_from_proto(membership)?),
         None => return invalid(format!("unknown payload of record {id}")),
     };
     Ok(Record::new(id, payload))
@@ -373,12 +371,12 @@ pub(super) fn append_request_from_proto(
 }
 
 pub(super) fn append_response_to_proto(result: &StreamAppendResult<TypeConfig>) -> internal::AppendResponse {
-    use internal::append_response::Result as AttemptResult;
+    use internal::append_response::Result as Proto;
     let sent = match result {
-        Ok(Some(matched)) => AttemptResult::Matched(log_id_to_proto(matched)),
-        Ok(None) => AttemptResult::Empty(true),
-        Err(StreamAppendError::Conflict(at)) => AttemptResult::Conflict(log_id_to_proto(at)),
-        Err(StreamAppendError::HigherVote(vote)) => AttemptResult::HigherVote(vote_to_proto(vote)),
+        Ok(Some(matched)) => Proto::Matched(log_id_to_proto(matched)),
+        Ok(None) => Proto::Empty(true),
+        Err(StreamAppendError::Conflict(at)) => Proto::Conflict(log_id_to_proto(at)),
+        Err(StreamAppendError::HigherVote(vote)) => Proto::HigherVote(vote_to_proto(vote)),
     };
     internal::AppendResponse {
         result: Some(sent),
@@ -389,12 +387,12 @@ pub(super) fn append_response_to_proto(result: &StreamAppendResult<TypeConfig>) 
 pub(super) fn append_response_from_proto(
     response: &internal::AppendResponse,
 ) -> Result<StreamAppendResult<TypeConfig>, Malformed> {
-    use internal::append_response::Result as AttemptResult;
+    use internal::append_response::Result as Proto;
     Ok(match &response.result {
-        Some(AttemptResult::Matched(matched)) => Ok(Some(log_id_from_proto(matched)?)),
-        Some(AttemptResult::Empty(_)) => Ok(None),
-        Some(AttemptResult::Conflict(at)) => Err(StreamAppendError::Conflict(log_id_from_proto(at)?)),
-        Some(AttemptResult::HigherVote(vote)) => Err(StreamAppendError::HigherVote(vote_from_proto(Some(vote))?)),
+        Some(Proto::Matched(matched)) => Ok(Some(log_id_from_proto(matched)?)),
+        Some(Proto::Empty(_)) => Ok(None),
+        Some(Proto::Conflict(at)) => Err(StreamAppendError::Conflict(log_id_from_proto(at)?)),
+        Some(Proto::HigherVote(vote)) => Err(StreamAppendError::HigherVote(vote_from_proto(Some(vote))?)),
         None => return invalid("unknown result in the response to an append"),
     })
 }

@@ -139,7 +139,7 @@ impl RegistryHarness {
             expected_mod_revision: None,
         };
         match self.run(Command::Register(command))? {
-            Outcome::RegisterEffect { effect, .. } => Ok(effect),
+            Outcome::Registered { effect, .. } => Ok(effect),
             other => panic!("unexpected result of Register: {other:?}"),
         }
     }

@@ -45,7 +45,7 @@ pub struct CommandReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The outcome of a Register.
-    RegisterEffect {
+    Registered {
         /// The record after the command.
         instance: Arc<Instance>,
         /// The effect on the previous record, if there was one.
@@ -93,7 +93,7 @@ pub enum RegisterEffect {
     /// The instance didn't exist before.
     Created,
     /// The instance existed, and its record has changed.
-    RecordChange,
+    Changed,
     /// The instance existed with the same record. Only its lease was renewed.
     Unchanged,
     /// The instance existed under another lease, or permanently, and this Register took it over.

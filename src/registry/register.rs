@@ -41,7 +41,7 @@ impl Applier<'_> {
         if effect != RegisterEffect::Unchanged {
             self.state.revision = revision;
         }
-        Ok(Outcome::RegisterEffect { instance, effect })
+        Ok(Outcome::Registered { instance, effect })
     }
 
     /// Registers many instances in one revision, or none of them.
@@ -100,7 +100,7 @@ impl Applier<'_> {
             Some(before) if before.spec == *spec && before.lease == lease => {
                 return (Arc::clone(before), RegisterEffect::Unchanged);
             }
-            Some(_) => RegisterEffect::RecordChange,
+            Some(_) => RegisterEffect::Changed,
         };
         let mut spec = spec.clone();
         spec.key = key;

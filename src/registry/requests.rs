@@ -161,7 +161,7 @@ impl RequestIndex {
 impl RememberedRequest {
     fn new(id: RequestId, checksum: u32, applied_at: LeaseTime, reply: &CommandReply) -> Self {
         let outcome = match &reply.result {
-            Ok(Outcome::RegisterEffect { instance, effect }) => FirstOutcome::Registered {
+            Ok(Outcome::Registered { instance, effect }) => FirstOutcome::Registered {
                 effect: *effect,
                 lease: instance.lease,
                 create_revision: instance.create_revision,
@@ -201,7 +201,7 @@ impl RememberedRequest {
                     updated_at_ms,
                 },
                 Command::Register(register),
-            ) => Ok(Outcome::RegisterEffect {
+            ) => Ok(Outcome::Registered {
                 effect: *effect,
                 instance: Arc::new(Instance {
                     spec: register.instance.clone(),
@@ -273,7 +273,7 @@ impl Applier<'_> {
     /// the attempt that was answered.
     fn renew_repeated(&mut self, command: &Command, first: &CommandReply) {
         let lease_id = match (&first.result, command) {
-            (Ok(Outcome::RegisterEffect { instance, .. }), _) => instance.lease_id(),
+            (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
             (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
             (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.hold {
                 Hold::Shared { lease_id } => Some(lease_id),
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(repeated, first);
         assert!(matches!(
             first.result,
-            Ok(Outcome::RegisterEffect {
+            Ok(Outcome::Registered {
                 effect: RegisterEffect::Created,
                 ..
             })

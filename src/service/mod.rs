@@ -19,7 +19,7 @@
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
 //! | `forwards` | requests that other nodes forward to this one |
-//! | `hurry` | the read timeout of requests |
+//! | `read_timeout` | the read timeout of requests |
 //! | `health` | `grpc.health.v1` |
 
 mod api;

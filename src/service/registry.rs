@@ -153,7 +153,7 @@ impl Registry for RegistryService {
         let deadline = deadline(request.metadata());
         let register = request::register(request.into_inner(), random_id).map_err(bad_write)?;
         let (header, outcome) = write(&self.node, register, deadline).await?;
-        let Outcome::RegisterEffect { instance, effect } = outcome else {
+        let Outcome::Registered { instance, effect } = outcome else {
             return Err(mismatched());
         };
         Ok(Response::new(raw::RegisterResponse {

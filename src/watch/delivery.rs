@@ -21,7 +21,7 @@ pub enum Start {
     /// with a snapshot and [`ResetReason::Compacted`]. A revision that this node hasn't reached is an error.
     After(Revision),
     /// Start with the next change.
-    MonotonicTime,
+    Now,
     /// Start with a snapshot and [`ResetReason::OtherCluster`], because the watcher's position belongs to another
     /// cluster.
     OtherCluster,

@@ -372,19 +372,19 @@ mod tests {
     use crate::watch::sample::{LIMITS, all, put, record};
 
     struct Harness {
-        crowd: Arc<WatcherGroup>,
+        group: Arc<WatcherGroup>,
         counters: Counters,
         publications: u64,
     }
 
     impl Harness {
         fn with(watches: impl IntoIterator<Item = u64>) -> Self {
-            let crowd = Arc::new(WatcherGroup::new(1, Filter::new(all())));
+            let group = Arc::new(WatcherGroup::new(1, Filter::new(all())));
             for watch in watches {
-                crowd.join(watch, Backlog::default());
+                group.join(watch, Backlog::default());
             }
             Self {
-                crowd,
+                group,
                 counters: Counters::default(),
                 publications: 0,
             }
@@ -400,13 +400,13 @@ mod tests {
                 counters: &self.counters,
                 touched: Vec::new(),
             };
-            self.crowd.offer(&records, &mut publication);
+            self.group.offer(&records, &mut publication);
             publication.touched.len()
         }
 
         fn take(&self, watch: u64, settled: u64) -> Result<Option<Step>, Lag> {
             let mut cx = Context::from_waker(Waker::noop());
-            self.crowd
+            self.group
                 .take_step(watch, || Revision(settled), &self.counters, 100, &mut cx)
         }
 
@@ -422,19 +422,19 @@ mod tests {
     /// the two. The watcher would then store its waker too late, and sleep although there are new changes.
     #[test]
     fn settled_revision_is_read_under_lock() {
-        let Harness { crowd, counters, .. } = Harness::with([1]);
+        let Harness { group, counters, .. } = Harness::with([1]);
         let mut cx = Context::from_waker(Waker::noop());
         let mut publisher_was_kept_out = false;
         let settled = || {
-            publisher_was_kept_out = crowd.inner.try_lock().is_err();
+            publisher_was_kept_out = group.inner.try_lock().is_err();
             Revision(1)
         };
-        let step = crowd.take_step(1, settled, &counters, 1, &mut cx).expect("not lagged");
+        let step = group.take_step(1, settled, &counters, 1, &mut cx).expect("not lagged");
         assert!(step.is_none());
         assert!(publisher_was_kept_out);
-        assert!(crowd.lock().wakers.contains_key(&1));
-        crowd.wake();
-        assert!(crowd.lock().wakers.is_empty());
+        assert!(group.lock().wakers.contains_key(&1));
+        group.wake();
+        assert!(group.lock().wakers.is_empty());
     }
 
     #[test]
@@ -450,7 +450,7 @@ mod tests {
         assert_eq!(harness.step(3, 6), [6]);
         assert!(harness.step(1, 9).is_empty());
         assert_eq!(harness.counters.queued_bytes(), 0);
-        let inner = harness.crowd.lock();
+        let inner = harness.group.lock();
         assert!(
             inner.queue.is_empty() && inner.last_step.is_none(),
             "delivered changes are removed"
@@ -473,13 +473,13 @@ mod tests {
         assert_eq!(harness.step(2, 6), [5, 6]);
         harness.publish([7, 8]);
         assert_eq!(harness.take(1, 8).expect_err("lagged").after, Revision(4));
-        assert_eq!(harness.crowd.complete_through(1), Some(Revision(4)));
-        assert_eq!(harness.crowd.complete_through(2), Some(Revision(6)));
+        assert_eq!(harness.group.complete_through(1), Some(Revision(4)));
+        assert_eq!(harness.group.complete_through(2), Some(Revision(6)));
         assert_eq!(harness.step(2, 8), [7, 8]);
         assert_eq!((harness.counters.lagged(), harness.counters.queued_bytes()), (1, 0));
         harness.publish([9]);
         assert!(harness.take(1, 9).is_err(), "a lagged watcher gets no changes");
-        harness.crowd.skip_to_end(1);
+        harness.group.skip_to_end(1);
         assert!(harness.step(1, 9).is_empty());
         harness.publish([10]);
         assert_eq!(harness.step(1, 10), [10]);
@@ -492,7 +492,7 @@ mod tests {
         assert_eq!(harness.publish([5, 6, 7, 8]), 1);
         assert!(harness.take(1, 8).is_err());
         assert_eq!(harness.publish([9]), 0);
-        assert!(harness.crowd.lock().queue.is_empty());
+        assert!(harness.group.lock().queue.is_empty());
     }
 
     #[test]
@@ -506,18 +506,18 @@ mod tests {
             missed
         };
         let (two, three) = (missed(&[3, 4]), missed(&[2, 3, 4]));
-        harness.crowd.join(2, two);
-        harness.crowd.join(3, three);
+        harness.group.join(2, two);
+        harness.group.join(3, three);
         harness.publish([5]);
         assert_eq!(harness.take(3, 5).expect_err("lagged").after, Revision(1));
-        assert_eq!(harness.crowd.complete_through(2), Some(Revision(2)));
+        assert_eq!(harness.group.complete_through(2), Some(Revision(2)));
         assert_eq!(harness.step(2, 5), [3], "the same instance changes twice");
         assert_eq!(harness.step(2, 5), [4]);
         assert_eq!(harness.step(2, 5), [5]);
         assert_eq!(harness.step(1, 5), [5]);
         assert_eq!(harness.counters.queued_bytes(), 0);
         harness.publish([6]);
-        assert!(harness.crowd.lock().resuming.is_empty());
+        assert!(harness.group.lock().resuming.is_empty());
     }
 
     #[test]
@@ -525,9 +525,9 @@ mod tests {
         let mut harness = Harness::with([1, 2]);
         harness.publish([5]);
         assert_eq!(harness.step(2, 5), [5]);
-        assert!(!harness.crowd.leave(1, &harness.counters));
-        assert!(harness.crowd.lock().queue.is_empty());
+        assert!(!harness.group.leave(1, &harness.counters));
+        assert!(harness.group.lock().queue.is_empty());
         assert_eq!(harness.counters.queued_bytes(), 0);
-        assert!(harness.crowd.leave(2, &harness.counters));
+        assert!(harness.group.leave(2, &harness.counters));
     }
 }

@@ -150,7 +150,7 @@ impl Hub {
         let filter = Filter::new(selector);
         let reset = match start {
             Start::After(revision) => return self.resume(filter, revision),
-            Start::MonotonicTime => {
+            Start::Now => {
                 let mut core = self.lock();
                 let present = self.view().state.revision();
                 return self.open(&mut core, filter, Backlog::default(), Opening::at(present));

@@ -21,7 +21,7 @@
 //! record is that of its encoded form if `wire` has encoded it already, and an estimate otherwise.
 //!
 //! The path of a change: [`Hub::publish`] passes it to the `index`, which finds the watcher groups whose selector may
-//! match. The `filter` of each group decides whether the change matters, and the group queues it (`crowd`).
+//! match. The `filter` of each group decides whether the change matters, and the group queues it (`group`).
 //! [`Watch::next`] delivers it; watchers at the same position in the queue share the same [`Changes`]. The `history`
 //! keeps it for watches that resume or catch up.
 

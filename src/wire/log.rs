@@ -178,43 +178,41 @@ pub fn entry_from_proto(entry: internal::Entry) -> Result<Entry, DecodeError> {
 /// Converts a request to a message.
 #[must_use]
 pub fn request_to_proto(request: &Request) -> internal::Command {
-    use internal::command::Command as AttemptResult;
+    use internal::command::Command as Proto;
     let Request { id, checksum, command } = request;
     let sent = match command {
         Command::Register(Register {
             instance,
             hold,
             expected_mod_revision,
-        }) => AttemptResult::Register(internal::Register {
+        }) => Proto::Register(internal::Register {
             instance: Some(spec_to_proto(instance)),
             hold: Some(hold_to_proto(*hold)),
             expected_mod_revision: expected_mod_revision.map(|revision| revision.0),
         }),
-        Command::BatchRegister(BatchRegister { instances, hold }) => {
-            AttemptResult::BatchRegister(internal::BatchRegister {
-                instances: instances.iter().map(spec_to_proto).collect(),
-                hold: Some(hold_to_proto(*hold)),
-            })
-        }
-        Command::Update(update) => AttemptResult::Update(update_to_proto(update)),
+        Command::BatchRegister(BatchRegister { instances, hold }) => Proto::BatchRegister(internal::BatchRegister {
+            instances: instances.iter().map(spec_to_proto).collect(),
+            hold: Some(hold_to_proto(*hold)),
+        }),
+        Command::Update(update) => Proto::Update(update_to_proto(update)),
         Command::Deregister(Deregister {
             key,
             expected_mod_revision,
             incarnation,
             lease_id,
-        }) => AttemptResult::Deregister(internal::Deregister {
+        }) => Proto::Deregister(internal::Deregister {
             key: Some(key_to_proto(key)),
             expected_mod_revision: expected_mod_revision.map(|revision| revision.0),
             incarnation: incarnation.0,
             lease_id: lease_id.map_or(0, |id| id.0),
         }),
-        Command::GrantLease { lease_id, ttl } => AttemptResult::GrantLease(internal::GrantLease {
+        Command::GrantLease { lease_id, ttl } => Proto::GrantLease(internal::GrantLease {
             lease_id: lease_id.map_or(0, |id| id.0),
             ttl_ms: ttl.as_ms(),
         }),
-        Command::RevokeLease { lease_id } => AttemptResult::RevokeLease(internal::RevokeLease { lease_id: lease_id.0 }),
-        Command::SetFormat(format) => AttemptResult::SetFormat(format_to_proto(format)),
-        Command::ChangeSettings(change) => AttemptResult::ChangeSettings(change_to_proto(change)),
+        Command::RevokeLease { lease_id } => Proto::RevokeLease(internal::RevokeLease { lease_id: lease_id.0 }),
+        Command::SetFormat(format) => Proto::SetFormat(format_to_proto(format)),
+        Command::ChangeSettings(change) => Proto::ChangeSettings(change_to_proto(change)),
     };
     internal::Command {
         command: Some(sent),
@@ -308,11 +306,11 @@ pub fn request_from_proto(command: internal::Command) -> Result<Request, DecodeE
 }
 
 fn hold_to_proto(hold: Hold) -> internal::Hold {
-    use internal::hold::Hold as AttemptResult;
+    use internal::hold::Hold as Proto;
     let hold = match hold {
-        Hold::Own { ttl } => AttemptResult::OwnTtlMs(ttl.as_ms()),
-        Hold::Shared { lease_id } => AttemptResult::LeaseId(lease_id.0),
-        Hold::Permanent => AttemptResult::Permanent(true),
+        Hold::Own { ttl } => Proto::OwnTtlMs(ttl.as_ms()),
+        Hold::Shared { lease_id } => Proto::LeaseId(lease_id.0),
+        Hold::Permanent => Proto::Permanent(true),
     };
     internal::Hold { hold: Some(hold) }
 }
@@ -370,9 +368,9 @@ impl Fields {
     }
 
     fn command(&mut self, path: &Path<'_>, command: Option<internal::command::Command>) -> Option<Command> {
-        use internal::command::Command as AttemptResult;
+        use internal::command::Command as Proto;
         match self.required(path, command)? {
-            AttemptResult::Register(internal::Register {
+            Proto::Register(internal::Register {
                 instance,
                 hold,
                 expected_mod_revision,
@@ -386,11 +384,11 @@ impl Fields {
                     expected_mod_revision: expected_mod_revision.map(Revision),
                 }))
             }
-            AttemptResult::BatchRegister(batch) => self
+            Proto::BatchRegister(batch) => self
                 .batch(&path.field("batch_register"), batch)
                 .map(Command::BatchRegister),
-            AttemptResult::Update(update) => self.update(&path.field("update"), update).map(Command::Update),
-            AttemptResult::Deregister(internal::Deregister {
+            Proto::Update(update) => self.update(&path.field("update"), update).map(Command::Update),
+            Proto::Deregister(internal::Deregister {
                 key,
                 expected_mod_revision,
                 incarnation,
@@ -404,18 +402,18 @@ impl Fields {
                     lease_id: some_lease(lease_id),
                 }))
             }
-            AttemptResult::GrantLease(internal::GrantLease { lease_id, ttl_ms }) => {
+            Proto::GrantLease(internal::GrantLease { lease_id, ttl_ms }) => {
                 let ttl = self.accept(&path.field("grant_lease").field("ttl_ms"), Ttl::from_ms(ttl_ms));
                 Some(Command::GrantLease {
                     lease_id: some_lease(lease_id),
                     ttl: ttl?,
                 })
             }
-            AttemptResult::RevokeLease(internal::RevokeLease { lease_id }) => Some(Command::RevokeLease {
+            Proto::RevokeLease(internal::RevokeLease { lease_id }) => Some(Command::RevokeLease {
                 lease_id: LeaseId(lease_id),
             }),
-            AttemptResult::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
-            AttemptResult::ChangeSettings(change) => self
+            Proto::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
+            Proto::ChangeSettings(change) => self
                 .settings_change(&path.field("change_settings"), change)
                 .map(Command::ChangeSettings),
         }
@@ -475,14 +473,14 @@ impl Fields {
     }
 
     fn hold(&mut self, path: &Path<'_>, hold: Option<internal::Hold>) -> Option<Hold> {
-        use internal::hold::Hold as AttemptResult;
+        use internal::hold::Hold as Proto;
         match self.required(path, hold.and_then(|hold| hold.hold))? {
-            AttemptResult::OwnTtlMs(ms) => self
+            Proto::OwnTtlMs(ms) => self
                 .accept(&path.field("own_ttl_ms"), Ttl::from_ms(ms))
                 .map(|ttl| Hold::Own { ttl }),
-            AttemptResult::LeaseId(0) => self.reject(&path.field("lease_id"), "must not be 0"),
-            AttemptResult::LeaseId(id) => Some(Hold::Shared { lease_id: LeaseId(id) }),
-            AttemptResult::Permanent(permanent) => self
+            Proto::LeaseId(0) => self.reject(&path.field("lease_id"), "must not be 0"),
+            Proto::LeaseId(id) => Some(Hold::Shared { lease_id: LeaseId(id) }),
+            Proto::Permanent(permanent) => self
                 .must_be_true(&path.field("permanent"), permanent)
                 .map(|()| Hold::Permanent),
         }

@@ -6,7 +6,7 @@ use super::{
     DecodeError,
     field::{Fields, Path},
     instance::{instance_from_proto, instance_to_proto},
-    internal::{self, request_item::Outcome as AttemptResult},
+    internal::{self, request_item::Outcome as Proto},
     log::{request_id_to_proto, unset},
     reply::{registered_from_proto, registered_to_proto, reply_from_proto, reply_to_proto},
 };
@@ -32,7 +32,7 @@ pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::Re
             mod_revision,
             registered_at_ms,
             updated_at_ms,
-        } => AttemptResult::Registered(internal::RegisteredItem {
+        } => Proto::Registered(internal::RegisteredItem {
             revision: revision.0,
             outcome: registered_to_proto(*effect).into(),
             lease_id: lease.map_or(0, |(id, _)| id.0),
@@ -42,12 +42,12 @@ pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::Re
             registered_at_ms: *registered_at_ms,
             updated_at_ms: *updated_at_ms,
         }),
-        FirstOutcome::Updated { instance, changed } => AttemptResult::Updated(internal::UpdatedItem {
+        FirstOutcome::Updated { instance, changed } => Proto::Updated(internal::UpdatedItem {
             revision: revision.0,
             changed: *changed,
             instance: instance.as_deref().map(instance_to_proto),
         }),
-        FirstOutcome::Other(result) => AttemptResult::Reply(reply_to_proto(
+        FirstOutcome::Other(result) => Proto::Reply(reply_to_proto(
             LogIndex(0),
             &CommandReply {
                 revision: *revision,
@@ -77,8 +77,8 @@ pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<Rem
     let path = Path::Root.field("request");
     let id = Fields::check(|fields| fields.request_id(&path.field("request_id"), &request_id))?;
     let (revision, outcome) = match outcome.ok_or_else(|| unset("request.outcome"))? {
-        AttemptResult::Registered(registered) => registered_item_from_proto(registered)?,
-        AttemptResult::Updated(internal::UpdatedItem {
+        Proto::Registered(registered) => registered_item_from_proto(registered)?,
+        Proto::Updated(internal::UpdatedItem {
             revision,
             changed,
             instance,
@@ -86,7 +86,7 @@ pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<Rem
             let instance = instance.map(instance_from_proto).transpose()?.map(Arc::new);
             (Revision(revision), FirstOutcome::Updated { instance, changed })
         }
-        AttemptResult::Reply(reply) => {
+        Proto::Reply(reply) => {
             let (_, CommandReply { revision, result }) = reply_from_proto(reply)?;
             (revision, FirstOutcome::Other(result))
         }

@@ -21,43 +21,41 @@ use crate::{
 /// Converts the reply to a command to a message. `index` is the log index at which the command was applied.
 #[must_use]
 pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::CommandReply {
-    use internal::command_reply::Result as AttemptResult;
+    use internal::command_reply::Result as Proto;
     let CommandReply { revision, result } = reply;
     let result = match result {
-        Ok(Outcome::RegisterEffect { instance, effect }) => AttemptResult::Registered(internal::Registered {
+        Ok(Outcome::Registered { instance, effect }) => Proto::Registered(internal::Registered {
             instance: encoded(instance),
             outcome: registered_to_proto(*effect).into(),
         }),
         Ok(Outcome::BatchRegistered { changed }) => {
-            AttemptResult::BatchRegistered(internal::BatchRegistered { changed: *changed })
+            Proto::BatchRegistered(internal::BatchRegistered { changed: *changed })
         }
-        Ok(Outcome::Updated { instance, changed }) => AttemptResult::Updated(internal::Updated {
+        Ok(Outcome::Updated { instance, changed }) => Proto::Updated(internal::Updated {
             instance: instance.as_deref().map(encoded).unwrap_or_default(),
             changed: *changed,
         }),
-        Ok(Outcome::Deregistered { existed }) => {
-            AttemptResult::Deregistered(internal::Deregistered { existed: *existed })
-        }
+        Ok(Outcome::Deregistered { existed }) => Proto::Deregistered(internal::Deregistered { existed: *existed }),
         Ok(Outcome::Granted(LeaseInfo {
             lease_id,
             ttl,
             remaining,
             instances,
             own,
-        })) => AttemptResult::Granted(internal::Granted {
+        })) => Proto::Granted(internal::Granted {
             lease_id: lease_id.0,
             ttl_ms: ttl.as_ms(),
             remaining_ms: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
             instances: *instances,
             own: *own,
         }),
-        Ok(Outcome::Revoked { existed, removed }) => AttemptResult::Revoked(internal::Revoked {
+        Ok(Outcome::Revoked { existed, removed }) => Proto::Revoked(internal::Revoked {
             existed: *existed,
             removed: *removed,
         }),
-        Ok(Outcome::FormatSet { format }) => AttemptResult::Format(*format),
-        Ok(Outcome::SettingsChanged(settings)) => AttemptResult::Settings(settings_to_proto(settings)),
-        Err(rejection) => AttemptResult::Rejection(rejection_to_proto(rejection)),
+        Ok(Outcome::FormatSet { format }) => Proto::Format(*format),
+        Ok(Outcome::SettingsChanged(settings)) => Proto::Settings(settings_to_proto(settings)),
+        Err(rejection) => Proto::Rejection(rejection_to_proto(rejection)),
     };
     internal::CommandReply {
         revision: revision.0,
@@ -71,26 +69,24 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
 /// # Errors
 /// The reply violates the rules of the model.
 pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, CommandReply), DecodeError> {
-    use internal::command_reply::Result as AttemptResult;
+    use internal::command_reply::Result as Proto;
     let internal::CommandReply {
         revision,
         log_index,
         result,
     } = reply;
     let result = match result.ok_or_else(|| unset("result"))? {
-        AttemptResult::Registered(internal::Registered { instance, outcome }) => Ok(Outcome::RegisterEffect {
+        Proto::Registered(internal::Registered { instance, outcome }) => Ok(Outcome::Registered {
             effect: registered_from_proto(outcome)?,
             instance: record(&instance)?,
         }),
-        AttemptResult::BatchRegistered(internal::BatchRegistered { changed }) => {
-            Ok(Outcome::BatchRegistered { changed })
-        }
-        AttemptResult::Updated(internal::Updated { instance, changed }) => Ok(Outcome::Updated {
+        Proto::BatchRegistered(internal::BatchRegistered { changed }) => Ok(Outcome::BatchRegistered { changed }),
+        Proto::Updated(internal::Updated { instance, changed }) => Ok(Outcome::Updated {
             instance: (!instance.is_empty()).then(|| record(&instance)).transpose()?,
             changed,
         }),
-        AttemptResult::Deregistered(internal::Deregistered { existed }) => Ok(Outcome::Deregistered { existed }),
-        AttemptResult::Granted(internal::Granted {
+        Proto::Deregistered(internal::Deregistered { existed }) => Ok(Outcome::Deregistered { existed }),
+        Proto::Granted(internal::Granted {
             lease_id,
             ttl_ms,
             remaining_ms,
@@ -103,14 +99,14 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             instances,
             own,
         })),
-        AttemptResult::Revoked(internal::Revoked { existed, removed }) => Ok(Outcome::Revoked { existed, removed }),
-        AttemptResult::Format(format) => Ok(Outcome::FormatSet { format }),
-        AttemptResult::Settings(settings) => {
+        Proto::Revoked(internal::Revoked { existed, removed }) => Ok(Outcome::Revoked { existed, removed }),
+        Proto::Format(format) => Ok(Outcome::FormatSet { format }),
+        Proto::Settings(settings) => {
             let settings = Fields::check(|fields| fields.settings_change(&Path::Root.field("settings"), settings))?;
             // All settings are set, so the defaults have no effect.
             Ok(Outcome::SettingsChanged(settings.applied_to(&Settings::default())))
         }
-        AttemptResult::Rejection(rejection) => Err(rejection_from_proto(rejection)?),
+        Proto::Rejection(rejection) => Err(rejection_from_proto(rejection)?),
     };
     let revision = Revision(revision);
     Ok((LogIndex(log_index), CommandReply { revision, result }))
@@ -121,7 +117,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
 pub fn registered_to_proto(effect: RegisterEffect) -> v1::register_response::Outcome {
     match effect {
         RegisterEffect::Created => v1::register_response::Outcome::Created,
-        RegisterEffect::RecordChange => v1::register_response::Outcome::Changed,
+        RegisterEffect::Changed => v1::register_response::Outcome::Changed,
         RegisterEffect::Unchanged => v1::register_response::Outcome::Unchanged,
         RegisterEffect::TookOver => v1::register_response::Outcome::TookOver,
     }
@@ -130,7 +126,7 @@ pub fn registered_to_proto(effect: RegisterEffect) -> v1::register_response::Out
 pub(super) fn registered_from_proto(outcome: i32) -> Result<RegisterEffect, DecodeError> {
     match v1::register_response::Outcome::try_from(outcome) {
         Ok(v1::register_response::Outcome::Created) => Ok(RegisterEffect::Created),
-        Ok(v1::register_response::Outcome::Changed) => Ok(RegisterEffect::RecordChange),
+        Ok(v1::register_response::Outcome::Changed) => Ok(RegisterEffect::Changed),
         Ok(v1::register_response::Outcome::Unchanged) => Ok(RegisterEffect::Unchanged),
         Ok(v1::register_response::Outcome::TookOver) => Ok(RegisterEffect::TookOver),
         Ok(v1::register_response::Outcome::Unspecified) | Err(_) => Err(unset("registered.outcome")),
@@ -138,33 +134,33 @@ pub(super) fn registered_from_proto(outcome: i32) -> Result<RegisterEffect, Deco
 }
 
 fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
-    use internal::rejection::Rejection as AttemptResult;
+    use internal::rejection::Rejection as Proto;
     let sent = match rejection {
-        Rejection::InstanceNotFound(key) => AttemptResult::InstanceNotFound(key_to_proto(key)),
-        Rejection::LeaseNotFound(id) => AttemptResult::LeaseNotFound(id.0),
-        Rejection::LeaseExists { lease_id, ttl } => AttemptResult::LeaseExists(internal::LeaseExists {
+        Rejection::InstanceNotFound(key) => Proto::InstanceNotFound(key_to_proto(key)),
+        Rejection::LeaseNotFound(id) => Proto::LeaseNotFound(id.0),
+        Rejection::LeaseExists { lease_id, ttl } => Proto::LeaseExists(internal::LeaseExists {
             lease_id: lease_id.0,
             ttl_ms: ttl.as_ms(),
         }),
-        Rejection::RevisionMismatch { key, current } => AttemptResult::RevisionMismatch(internal::RevisionMismatch {
+        Rejection::RevisionMismatch { key, current } => Proto::RevisionMismatch(internal::RevisionMismatch {
             key: Some(key_to_proto(key)),
             current: current.0,
         }),
-        Rejection::Fenced { key, current } => AttemptResult::Fenced(internal::Fenced {
+        Rejection::Fenced { key, current } => Proto::Fenced(internal::Fenced {
             key: Some(key_to_proto(key)),
             current: current.0,
         }),
-        Rejection::TooManyInstances { lease_id, limit } => AttemptResult::TooManyInstances(internal::LimitReached {
+        Rejection::TooManyInstances { lease_id, limit } => Proto::TooManyInstances(internal::LimitReached {
             lease_id: lease_id.map_or(0, |id| id.0),
             limit: *limit,
         }),
-        Rejection::TooManyLeases { limit } => AttemptResult::TooManyLeases(internal::LimitReached {
+        Rejection::TooManyLeases { limit } => Proto::TooManyLeases(internal::LimitReached {
             lease_id: 0,
             limit: *limit,
         }),
         Rejection::InvalidField { path, problem } => {
             let (problem, value) = problem_to_proto(*problem);
-            AttemptResult::InvalidField(internal::InvalidField {
+            Proto::InvalidField(internal::InvalidField {
                 path: path.clone(),
                 problem: problem.into(),
                 value,
@@ -175,32 +171,28 @@ fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
 }
 
 fn rejection_from_proto(rejection: internal::Rejection) -> Result<Rejection, DecodeError> {
-    use internal::rejection::Rejection as AttemptResult;
+    use internal::rejection::Rejection as Proto;
     Ok(match rejection.rejection.ok_or_else(|| unset("rejection"))? {
-        AttemptResult::InstanceNotFound(instance) => Rejection::InstanceNotFound(key(Some(instance))?),
-        AttemptResult::LeaseNotFound(id) => Rejection::LeaseNotFound(LeaseId(id)),
-        AttemptResult::LeaseExists(internal::LeaseExists { lease_id, ttl_ms }) => Rejection::LeaseExists {
+        Proto::InstanceNotFound(instance) => Rejection::InstanceNotFound(key(Some(instance))?),
+        Proto::LeaseNotFound(id) => Rejection::LeaseNotFound(LeaseId(id)),
+        Proto::LeaseExists(internal::LeaseExists { lease_id, ttl_ms }) => Rejection::LeaseExists {
             lease_id: LeaseId(lease_id),
             ttl: ttl(ttl_ms)?,
         },
-        AttemptResult::RevisionMismatch(internal::RevisionMismatch { key: of, current }) => {
-            Rejection::RevisionMismatch {
-                key: key(of)?,
-                current: Revision(current),
-            }
-        }
-        AttemptResult::Fenced(internal::Fenced { key: of, current }) => Rejection::Fenced {
+        Proto::RevisionMismatch(internal::RevisionMismatch { key: of, current }) => Rejection::RevisionMismatch {
+            key: key(of)?,
+            current: Revision(current),
+        },
+        Proto::Fenced(internal::Fenced { key: of, current }) => Rejection::Fenced {
             key: key(of)?,
             current: Incarnation(current),
         },
-        AttemptResult::TooManyInstances(internal::LimitReached { lease_id, limit }) => Rejection::TooManyInstances {
+        Proto::TooManyInstances(internal::LimitReached { lease_id, limit }) => Rejection::TooManyInstances {
             lease_id: (lease_id > 0).then_some(LeaseId(lease_id)),
             limit,
         },
-        AttemptResult::TooManyLeases(internal::LimitReached { lease_id: _, limit }) => {
-            Rejection::TooManyLeases { limit }
-        }
-        AttemptResult::InvalidField(internal::InvalidField { path, problem, value }) => Rejection::InvalidField {
+        Proto::TooManyLeases(internal::LimitReached { lease_id: _, limit }) => Rejection::TooManyLeases { limit },
+        Proto::InvalidField(internal::InvalidField { path, problem, value }) => Rejection::InvalidField {
             path,
             problem: problem_from_proto(problem, value)?,
         },

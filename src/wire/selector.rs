@@ -23,7 +23,7 @@ const METADATA_PREFIX: &str = "metadata.";
 /// Converts a selector to a message.
 #[must_use]
 pub fn selector_to_proto(selector: &Selector) -> v1::Selector {
-    use v1::selector::Scope as AttemptResult;
+    use v1::selector::Scope as Proto;
     let Selector {
         namespace,
         scope,
@@ -31,11 +31,11 @@ pub fn selector_to_proto(selector: &Selector) -> v1::Selector {
         matches,
     } = selector;
     let scope = match scope {
-        Scope::Services(names) => AttemptResult::Services(v1::Services {
+        Scope::Services(names) => Proto::Services(v1::Services {
             names: names.iter().map(|name| name.as_str().into()).collect(),
         }),
-        Scope::Prefix(prefix) => AttemptResult::ServicePrefix(prefix.clone()),
-        Scope::All => AttemptResult::AllServices(true),
+        Scope::Prefix(prefix) => Proto::ServicePrefix(prefix.clone()),
+        Scope::All => Proto::AllServices(true),
     };
     v1::Selector {
         namespace: namespace.as_ref().map(|name| name.as_str().into()).unwrap_or_default(),
@@ -108,12 +108,10 @@ impl Fields {
     }
 
     fn scope(&mut self, path: &Path<'_>, scope: Option<v1::selector::Scope>) -> Option<Scope> {
-        use v1::selector::Scope as AttemptResult;
+        use v1::selector::Scope as Proto;
         match scope {
-            Some(AttemptResult::Services(services)) => {
-                self.services(&path.field("services").field("names"), &services.names)
-            }
-            Some(AttemptResult::ServicePrefix(prefix)) => {
+            Some(Proto::Services(services)) => self.services(&path.field("services").field("names"), &services.names),
+            Some(Proto::ServicePrefix(prefix)) => {
                 let path = path.field("service_prefix");
                 let prefix = self.non_empty_text(&path, prefix, NAME_MAX_BYTES)?;
                 let in_names = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
@@ -123,9 +121,7 @@ impl Fields {
                     self.reject(&path, "contains a character that is not allowed in service names")
                 }
             }
-            Some(AttemptResult::AllServices(all)) => {
-                self.must_be_true(&path.field("all_services"), all).map(|()| Scope::All)
-            }
+            Some(Proto::AllServices(all)) => self.must_be_true(&path.field("all_services"), all).map(|()| Scope::All),
             None => self.reject(
                 &path.field("scope"),
                 "must be services, service_prefix or all_services; this version supports no others",

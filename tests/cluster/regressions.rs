@@ -174,7 +174,7 @@ async fn uncommitted_entries_are_never_visible() {
         serving: false,
         matches: vec![],
     };
-    let mut watch = hub.watch(everything, Start::MonotonicTime).unwrap();
+    let mut watch = hub.watch(everything, Start::Now).unwrap();
     others.iter().for_each(|&at| cluster.kill(at));
     // Only the leader appends these entries.
     let proposals: Vec<_> = (10..30)

@@ -109,7 +109,7 @@ pub enum Start {
     /// The first change after this revision.
     After(i64),
     /// The first change after the node's current revision.
-    MonotonicTime,
+    Now,
 }
 
 /// The end of a watch stream.

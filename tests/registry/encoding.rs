@@ -340,7 +340,7 @@ fn field_problem() -> impl Strategy<Value = FieldProblem> {
 fn registered() -> impl Strategy<Value = RegisterEffect> {
     select(vec![
         RegisterEffect::Created,
-        RegisterEffect::RecordChange,
+        RegisterEffect::Changed,
         RegisterEffect::Unchanged,
         RegisterEffect::TookOver,
     ])
@@ -348,7 +348,7 @@ fn registered() -> impl Strategy<Value = RegisterEffect> {
 
 fn outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
-        (record(), registered()).prop_map(|(instance, how)| Outcome::RegisterEffect { instance, effect: how }),
+        (record(), registered()).prop_map(|(instance, how)| Outcome::Registered { instance, effect: how }),
         any::<bool>().prop_map(|changed| Outcome::BatchRegistered { changed }),
         (option::of(record()), any::<bool>()).prop_map(|(instance, changed)| Outcome::Updated { instance, changed }),
         any::<bool>().prop_map(|existed| Outcome::Deregistered { existed }),

@@ -78,10 +78,10 @@ impl ScriptRunner {
 
     fn write(&mut self, command: Command) -> String {
         let what = match self.cluster.run(command) {
-            Ok(Outcome::RegisterEffect { instance, effect }) => {
+            Ok(Outcome::Registered { instance, effect }) => {
                 let how = match effect {
                     RegisterEffect::Created => "created",
-                    RegisterEffect::RecordChange => "changed",
+                    RegisterEffect::Changed => "changed",
                     RegisterEffect::Unchanged => "unchanged",
                     RegisterEffect::TookOver => "taken over",
                 };

@@ -195,7 +195,7 @@ fn to_deliver(watchers: usize) -> Watched {
     hub.replace(registry.state().clone(), LogIndex(10));
     let mut watches: Vec<Watch> = (0..watchers)
         .map(|_| {
-            hub.watch(service(7), Start::MonotonicTime)
+            hub.watch(service(7), Start::Now)
                 .expect("the limit of watches is higher")
         })
         .collect();

@@ -69,7 +69,7 @@ fn changed_register_keeps_the_lease() {
     let mut other = spec("api/a");
     other.status = Status::Draining;
     harness.now_ms = 10;
-    assert_eq!(harness.register(other, own(5)), Ok(RegisterEffect::RecordChange));
+    assert_eq!(harness.register(other, own(5)), Ok(RegisterEffect::Changed));
     let instance = harness.instance("api/a").unwrap();
     assert_eq!(instance.lease_id(), Some(LeaseId(1)));
     assert_eq!(
@@ -83,10 +83,7 @@ fn changed_register_keeps_the_lease() {
 fn new_ttl_applies_immediately() {
     let mut harness = RegistryHarness::default();
     harness.register(spec("api/a"), own(60)).unwrap();
-    assert_eq!(
-        harness.register(spec("api/a"), own(2)),
-        Ok(RegisterEffect::RecordChange)
-    );
+    assert_eq!(harness.register(spec("api/a"), own(2)), Ok(RegisterEffect::Changed));
     assert_eq!(harness.instance("api/a").unwrap().lease, Some((LeaseId(1), ttl(2))));
     assert!(harness.advance_to(2_000).is_empty());
     assert_eq!(harness.advance_to(2_001), [key("api/a")], "the shorter TTL applies");

@@ -112,7 +112,7 @@ impl RunningWatch {
     ) -> Result<Self, Box<ApiError>> {
         let start = match wanted.start {
             WatchStart::Snapshot => node::WatchStart::Snapshot,
-            WatchStart::MonotonicTime => node::WatchStart::MonotonicTime,
+            WatchStart::Now => node::WatchStart::Now,
             WatchStart::After(position) => node::WatchStart::After {
                 cluster_id: Some(position.cluster_id),
                 revision: position.revision,

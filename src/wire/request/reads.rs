@@ -190,21 +190,19 @@ pub fn list_namespaces(request: &v1::ListNamespacesRequest) -> Result<ListNamesp
 
 impl Fields {
     pub(super) fn read_options(&mut self, read: Option<v1::ReadOptions>) -> Option<ReadOptions> {
-        use v1::read_options::Consistency as AttemptResult;
+        use v1::read_options::Consistency as Proto;
         let Some(read) = read else {
             return Some(ReadOptions::default());
         };
         let root = Path::Root;
         let path = root.field("read");
         let max_age = self.duration(&path.field("max_age"), read.max_age);
-        let consistency = match AttemptResult::try_from(read.consistency) {
-            Ok(AttemptResult::Stale) => Some(Consistency::Stale {
+        let consistency = match Proto::try_from(read.consistency) {
+            Ok(Proto::Stale) => Some(Consistency::Stale {
                 max_age: max_age.flatten(),
             }),
-            Ok(AttemptResult::Unspecified | AttemptResult::Linearizable) if read.max_age.is_none() => {
-                Some(Consistency::Linearizable)
-            }
-            Ok(AttemptResult::Unspecified | AttemptResult::Linearizable) => self.reject(
+            Ok(Proto::Unspecified | Proto::Linearizable) if read.max_age.is_none() => Some(Consistency::Linearizable),
+            Ok(Proto::Unspecified | Proto::Linearizable) => self.reject(
                 &path.field("max_age"),
                 "is only allowed for STALE reads; a LINEARIZABLE read is never old",
             ),

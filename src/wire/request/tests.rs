@@ -158,16 +158,16 @@ fn invalid_instance_fields_are_reported_by_path() {
 
 #[test]
 fn invalid_holds_are_reported_by_path() {
-    use v1::register_request::Hold as AttemptResult;
-    let own = |ttl| Some(AttemptResult::OwnLease(v1::OwnLease { ttl }));
+    use v1::register_request::Hold as Proto;
+    let own = |ttl| Some(Proto::OwnLease(v1::OwnLease { ttl }));
     for (hold, path) in [
         (own(span(0, 999_000_000)), "own_lease.ttl"),
         (own(span(86_400, 1_000_000)), "own_lease.ttl"),
         (own(span(5, 1)), "own_lease.ttl"),
         (own(span(-5, 0)), "own_lease.ttl"),
-        (Some(AttemptResult::LeaseId(0)), "lease_id"),
-        (Some(AttemptResult::LeaseId(-1)), "lease_id"),
-        (Some(AttemptResult::Permanent(false)), "permanent"),
+        (Some(Proto::LeaseId(0)), "lease_id"),
+        (Some(Proto::LeaseId(-1)), "lease_id"),
+        (Some(Proto::Permanent(false)), "permanent"),
     ] {
         assert_eq!(
             paths(register(registration(|request| request.hold = hold), generated_id)),

@@ -31,7 +31,7 @@ pub enum WatchStart {
     /// The changes after a position. If they aren't available, the watch starts with a snapshot and the reason for it.
     After(Position),
     /// The next change.
-    MonotonicTime,
+    Now,
 }
 
 /// A request for a watch.
@@ -117,9 +117,7 @@ impl Fields {
                 .must_be_true(&path.field("snapshot"), *yes)
                 .map(|()| WatchStart::Snapshot),
             Some(Start::After(position)) => self.position(&path.field("after"), position).map(WatchStart::After),
-            Some(Start::Now(yes)) => self
-                .must_be_true(&path.field("now"), *yes)
-                .map(|()| WatchStart::MonotonicTime),
+            Some(Start::Now(yes)) => self.must_be_true(&path.field("now"), *yes).map(|()| WatchStart::Now),
         };
         let progress_interval = self.progress_interval(&path.field("progress_interval"), request.progress_interval);
         let max_age = self.watch_max_age(&path.field("max_age"), request.max_age);

@@ -22,7 +22,7 @@ use crate::{
 /// # Errors
 /// Lists all violations.
 pub fn register(request: v1::RegisterRequest, random_id: impl FnOnce() -> InstanceId) -> Result<Request, FieldErrors> {
-    use v1::register_request::Hold as AttemptResult;
+    use v1::register_request::Hold as Proto;
     let v1::RegisterRequest {
         instance,
         hold,
@@ -40,14 +40,14 @@ pub fn register(request: v1::RegisterRequest, random_id: impl FnOnce() -> Instan
         let instance = instance.and_then(|instance| fields.spec(&path, instance, Bounds::Limits));
         let hold = match hold {
             None => Some(Hold::Own { ttl: Ttl::DEFAULT }),
-            Some(AttemptResult::OwnLease(own)) => match own.ttl {
+            Some(Proto::OwnLease(own)) => match own.ttl {
                 None => Some(Hold::Own { ttl: Ttl::DEFAULT }),
                 Some(ttl) => fields
                     .ttl(&root.field("own_lease").field("ttl"), ttl)
                     .map(|ttl| Hold::Own { ttl }),
             },
-            Some(AttemptResult::LeaseId(id)) => fields.shared_hold(&root.field("lease_id"), id),
-            Some(AttemptResult::Permanent(permanent)) => fields
+            Some(Proto::LeaseId(id)) => fields.shared_hold(&root.field("lease_id"), id),
+            Some(Proto::Permanent(permanent)) => fields
                 .must_be_true(&root.field("permanent"), permanent)
                 .map(|()| Hold::Permanent),
         };
@@ -72,7 +72,7 @@ pub fn batch_register(
     request: v1::BatchRegisterRequest,
     mut random_id: impl FnMut() -> InstanceId,
 ) -> Result<(Request, Vec<String>), FieldErrors> {
-    use v1::batch_register_request::Hold as AttemptResult;
+    use v1::batch_register_request::Hold as Proto;
     let v1::BatchRegisterRequest {
         instances: sent,
         hold,
@@ -101,8 +101,8 @@ pub fn batch_register(
             instances.push(spec);
         }
         let hold = match hold {
-            Some(AttemptResult::LeaseId(id)) => fields.shared_hold(&root.field("lease_id"), id),
-            Some(AttemptResult::Permanent(permanent)) => fields
+            Some(Proto::LeaseId(id)) => fields.shared_hold(&root.field("lease_id"), id),
+            Some(Proto::Permanent(permanent)) => fields
                 .must_be_true(&root.field("permanent"), permanent)
                 .map(|()| Hold::Permanent),
             None => fields.reject(&root.field("hold"), "must be lease_id or permanent"),

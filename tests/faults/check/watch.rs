@@ -89,7 +89,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
     fn new(case: &'c Case<'a>, stream: &'c WatchStream) -> Self {
         let position = match stream.start {
             Start::After(revision) => Some(revision),
-            Start::Snapshot | Start::MonotonicTime => None,
+            Start::Snapshot | Start::Now => None,
         };
         Self {
             case,
@@ -191,7 +191,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         let position = match (self.position, self.stream.start) {
             (Some(position), _) => position,
             // The watch started at an unknown position before its first change.
-            (None, Start::MonotonicTime) => first.unwrap_or(step.revision).saturating_sub(1),
+            (None, Start::Now) => first.unwrap_or(step.revision).saturating_sub(1),
             (None, _) => {
                 return self.add_violation("W6", step, "changes arrived before the first snapshot".into(), findings);
             }

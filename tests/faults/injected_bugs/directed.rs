@@ -281,7 +281,7 @@ fn watch_receives_acknowledged_changes(folder: &Path) -> TestResult {
             serving: false,
             matches: vec![],
         };
-        let mut watch = lone.hub.watch(everything, Start::MonotonicTime)?;
+        let mut watch = lone.hub.watch(everything, Start::Now)?;
         let mut found = Ok(format!("{WRITES} changes, each delivered after it was acknowledged"));
         for number in 0..WRITES {
             let revision = lone.register(term, number).await?.applied.revision;

@@ -231,7 +231,7 @@ impl Fold<'_> {
         let mut moved = false;
         match &reply.result {
             Err(_) => {}
-            Ok(Outcome::RegisterEffect { instance, effect }) => {
+            Ok(Outcome::Registered { instance, effect }) => {
                 moved = *effect != RegisterEffect::Unchanged;
                 if let Some((id, ttl)) = instance.lease {
                     let own = matches!(
@@ -299,7 +299,7 @@ impl Fold<'_> {
     /// Renews the lease that a repeated attempt asked for, if it still exists.
     fn renew_repeated(&mut self, position: usize, request: &Request, reply: &CommandReply) {
         let lease = match (&reply.result, request) {
-            (Ok(Outcome::RegisterEffect { instance, .. }), _) => instance.lease.map(|(id, _)| id.0),
+            (Ok(Outcome::Registered { instance, .. }), _) => instance.lease.map(|(id, _)| id.0),
             (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id.0),
             (
                 Ok(Outcome::BatchRegistered { .. }),

@@ -158,7 +158,7 @@ fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
         (
             Told::Record(record),
             Ok(
-                Outcome::RegisterEffect { instance, .. }
+                Outcome::Registered { instance, .. }
                 | Outcome::Updated {
                     instance: Some(instance),
                     ..

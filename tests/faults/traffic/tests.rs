@@ -269,7 +269,7 @@ fn occurred(history: &History) -> BTreeMap<String, usize> {
             match watch.start {
                 Start::Snapshot => "snapshot",
                 Start::After(_) => "after",
-                Start::MonotonicTime => "now",
+                Start::Now => "now",
             }
         ));
         match &watch.ended {

@@ -41,7 +41,7 @@ impl WatchSpec {
             watcher: session.recorder.next_id(),
             selector: random_selector(&mut session.rng, &session.options),
             start: if session.rng.random_bool(0.2) {
-                Start::MonotonicTime
+                Start::Now
             } else {
                 Start::Snapshot
             },
@@ -57,7 +57,7 @@ impl WatchSpec {
             selector: Some(selector_to_wire(&self.selector)),
             start: Some(match self.start {
                 Start::Snapshot => WireStart::Snapshot(true),
-                Start::MonotonicTime => WireStart::Now(true),
+                Start::Now => WireStart::Now(true),
                 Start::After(revision) => WireStart::After(v1::Position {
                     cluster_id: cluster_id.to_owned(),
                     revision,
@@ -96,7 +96,7 @@ pub(super) async fn run(mut session: Session) {
     let mut old: Vec<i64> = Vec::new();
     let mut wanted = first(&mut session, &old).await;
     if slow {
-        wanted.start = Start::MonotonicTime;
+        wanted.start = Start::Now;
     }
     while session.is_running() {
         let position = one_stream(&mut session, &wanted, slow).await;

@@ -163,7 +163,7 @@ fn detail() -> ApiError {
 fn replies() -> Vec<Vec<u8>> {
     let key = || sample::key("web", "1");
     let results = vec![
-        Ok(Outcome::RegisterEffect {
+        Ok(Outcome::Registered {
             instance: sample::record("web", "1", Some(7)),
             effect: RegisterEffect::TookOver,
         }),

@@ -345,7 +345,7 @@ impl Cluster {
         self.record_removals(&applied);
         for reply in &applied.replies {
             match &reply.result {
-                Ok(Outcome::RegisterEffect { instance, .. }) => {
+                Ok(Outcome::Registered { instance, .. }) => {
                     if let Some((id, ttl)) = instance.lease {
                         self.remember(id, ttl, commands_sent);
                     }

@@ -199,7 +199,7 @@ impl NaiveModel {
             return if first.checksum == request.checksum {
                 let reply = reply.clone();
                 let lease = match (&reply.result, &request.command) {
-                    (Ok(Outcome::RegisterEffect { instance, .. }), _) => instance.lease_id(),
+                    (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
                     (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
                     (Ok(Outcome::BatchRegistered { .. }), Command::BatchRegister(batch)) => match batch.hold {
                         Hold::Shared { lease_id } => Some(lease_id),
@@ -386,7 +386,7 @@ impl NaiveModel {
         let how = match &before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|lease| lease.0) => RegisterEffect::TookOver,
-            Some(before) if before.lease != lease || before.spec != *spec => RegisterEffect::RecordChange,
+            Some(before) if before.lease != lease || before.spec != *spec => RegisterEffect::Changed,
             Some(before) => return (Arc::clone(before), RegisterEffect::Unchanged),
         };
         let instance = self.write(spec.clone(), lease, self.revision.next());
@@ -425,7 +425,7 @@ impl NaiveModel {
         if how != RegisterEffect::Unchanged {
             self.revision = self.revision.next();
         }
-        Ok(Outcome::RegisterEffect { instance, effect: how })
+        Ok(Outcome::Registered { instance, effect: how })
     }
 
     fn batch(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {

@@ -197,7 +197,7 @@ fn both_ends(n: usize) -> Command {
 /// Opens many watches of `a`. They delay the delivery of a change of `z` after one of `a`.
 fn open_watches(world: &World) -> Vec<roster::watch::Watch> {
     (0..300)
-        .map(|_| world.hub.watch(services(&["a"]), Start::MonotonicTime).unwrap())
+        .map(|_| world.hub.watch(services(&["a"]), Start::Now).unwrap())
         .collect()
 }
 
@@ -208,7 +208,7 @@ fn revision_is_delivered_atomically() {
         queue_changes: 2 * BATCHES,
         ..limits()
     });
-    let mut watch = world.hub.watch(services(&["a", "z"]), Start::MonotonicTime).unwrap();
+    let mut watch = world.hub.watch(services(&["a", "z"]), Start::Now).unwrap();
     let watches = open_watches(&world);
     let watcher = std::thread::spawn(move || {
         let mut seen = Revision(0);
@@ -237,7 +237,7 @@ fn revision_is_delivered_atomically() {
 async fn watcher_that_polls_during_delivery_is_woken() {
     const BATCHES: usize = 500;
     let mut world = World::new(limits());
-    let mut watch = world.hub.watch(services(&["a", "z"]), Start::MonotonicTime).unwrap();
+    let mut watch = world.hub.watch(services(&["a", "z"]), Start::Now).unwrap();
     let watches = open_watches(&world);
     let (seen, mut last_seen) = watch::channel(Revision(0));
     let look = Arc::new(Notify::new());

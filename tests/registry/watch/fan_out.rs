@@ -12,7 +12,7 @@ const ROUNDS: u32 = 50;
 
 fn open(world: &World, watchers: usize, service: impl Fn(usize) -> String) -> Vec<Watch> {
     (0..watchers)
-        .map(|n| world.hub.watch(services(&[&service(n)]), Start::MonotonicTime).unwrap())
+        .map(|n| world.hub.watch(services(&[&service(n)]), Start::Now).unwrap())
         .collect()
 }
 

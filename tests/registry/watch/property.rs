@@ -30,7 +30,7 @@ enum Event {
 #[derive(Clone, Copy, Debug)]
 enum How {
     Snapshot,
-    MonotonicTime,
+    Now,
     OtherCluster,
     /// After the revision that was current so many revisions ago, with a view of it.
     Back(u64),
@@ -127,7 +127,7 @@ fn writes() -> impl Strategy<Value = (Vec<Write>, u64)> {
 fn event() -> impl Strategy<Value = Event> {
     let how = prop_oneof![
         Just(How::Snapshot),
-        Just(How::MonotonicTime),
+        Just(How::Now),
         Just(How::OtherCluster),
         (0..30_u64).prop_map(How::Back)
     ];
@@ -208,7 +208,7 @@ impl Run {
     fn open(&mut self, selector: &Selector, how: How) {
         let start = match how {
             How::Snapshot => Start::Snapshot,
-            How::MonotonicTime => Start::MonotonicTime,
+            How::Now => Start::Now,
             How::OtherCluster => Start::OtherCluster,
             How::Back(by) => {
                 let after = Revision(self.world.revision().0.saturating_sub(by));
@@ -287,7 +287,7 @@ proptest! {
         let mut watchers: Vec<_> = selectors()
             .into_iter()
             .map(|selector| {
-                let watcher = world.open(selector.clone(), Start::MonotonicTime).unwrap();
+                let watcher = world.open(selector.clone(), Start::Now).unwrap();
                 (watcher, selector, Vec::new())
             })
             .collect();

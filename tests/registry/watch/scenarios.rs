@@ -70,7 +70,7 @@ fn empty_selection_sends_snapshot() {
 #[test]
 fn watch_from_now_receives_only_later_changes() {
     let mut world = with_instances(limits(), 3);
-    let mut watcher = world.open(all(), Start::MonotonicTime).unwrap();
+    let mut watcher = world.open(all(), Start::Now).unwrap();
     assert_eq!(watcher.poll(), Seen::Nothing);
     world.apply(0, vec![put("web", "i4", "z1")]);
     assert_eq!(watcher.drain(), [step(4)]);
@@ -131,15 +131,15 @@ fn future_revision_is_rejected() {
 #[test]
 fn excess_watch_is_rejected_until_another_ends() {
     let world = World::new(HubLimits { watches: 2, ..limits() });
-    let one = world.hub.watch(all(), Start::MonotonicTime).unwrap();
+    let one = world.hub.watch(all(), Start::Now).unwrap();
     let _two = world.hub.watch(services(&["web"]), Start::Snapshot).unwrap();
-    for start in [Start::MonotonicTime, Start::Snapshot, Start::After(Revision(0))] {
+    for start in [Start::Now, Start::Snapshot, Start::After(Revision(0))] {
         let refused = world.hub.watch(all(), start).unwrap_err();
         assert_eq!(refused, WatchError::TooMany { limit: 2 });
     }
     drop(one);
     assert_eq!(world.hub.stats().watches, 1);
-    assert!(world.hub.watch(all(), Start::MonotonicTime).is_ok());
+    assert!(world.hub.watch(all(), Start::Now).is_ok());
 }
 
 #[test]
@@ -158,11 +158,8 @@ fn lease_expiry_is_one_step_across_services() {
             on_lease("web", "c"),
         ],
     );
-    let mut watch = world
-        .hub
-        .watch(services(&["web", "api"]), Start::MonotonicTime)
-        .unwrap();
-    let mut web = world.open(services(&["web"]), Start::MonotonicTime).unwrap();
+    let mut watch = world.hub.watch(services(&["web", "api"]), Start::Now).unwrap();
+    let mut web = world.open(services(&["web"]), Start::Now).unwrap();
     world.apply(5_000, vec![]);
     let expired = Some(GoneReason::Expired);
     assert_eq!(
@@ -177,7 +174,7 @@ fn lease_expiry_is_one_step_across_services() {
 #[test]
 fn instance_that_leaves_selector_is_removed() {
     let mut world = with_instances(limits(), 2);
-    let mut watch = world.hub.watch(in_zone(all(), "z1"), Start::MonotonicTime).unwrap();
+    let mut watch = world.hub.watch(in_zone(all(), "z1"), Start::Now).unwrap();
     world.apply(0, vec![put("web", "i1", "z2")]);
     assert_eq!(removals(&mut watch), [("i1".into(), Some(GoneReason::LeftSelector))]);
     world.apply(0, vec![put("web", "i1", "z3"), deregister(key("default", "web", "i1"))]);
@@ -365,9 +362,7 @@ fn unread_watch_stays_within_memory_limit() {
         ..limits()
     };
     let mut world = World::new(limits);
-    let watches: Vec<_> = (0..50)
-        .map(|_| world.hub.watch(all(), Start::MonotonicTime).unwrap())
-        .collect();
+    let watches: Vec<_> = (0..50).map(|_| world.hub.watch(all(), Start::Now).unwrap()).collect();
     for i in 0..500 {
         let mut instance = spec(key("default", "web", &format!("i{}", i % 7)), "z1");
         instance.metadata.insert("note", format!("{i:0>200}"));
@@ -389,7 +384,7 @@ fn unread_watch_stays_within_memory_limit() {
 #[test]
 fn dropped_watch_frees_its_queue() {
     let mut world = World::new(limits());
-    let watch = world.hub.watch(all(), Start::MonotonicTime).unwrap();
+    let watch = world.hub.watch(all(), Start::Now).unwrap();
     world.apply(0, vec![put("web", "a", "z1")]);
     assert!(world.hub.stats().queued_bytes > 0);
     drop(watch);
@@ -407,8 +402,8 @@ fn selectors_match_prefix_and_namespace() {
         namespace: Some(Namespace::parse("prod").unwrap()),
         ..all()
     };
-    let mut web = world.open(prefix("we"), Start::MonotonicTime).unwrap();
-    let mut prod = world.open(prod, Start::MonotonicTime).unwrap();
+    let mut web = world.open(prefix("we"), Start::Now).unwrap();
+    let mut prod = world.open(prod, Start::Now).unwrap();
     let in_prod = spec(key("prod", "api", "a"), "z1");
     world.apply(
         0,
@@ -432,7 +427,7 @@ fn selectors_match_prefix_and_namespace() {
 #[tokio::test]
 async fn waiting_watcher_is_woken() {
     let mut world = World::new(limits());
-    let mut watcher = world.open(services(&["web"]), Start::MonotonicTime).unwrap();
+    let mut watcher = world.open(services(&["web"]), Start::Now).unwrap();
     let waiting = tokio::spawn(async move { watcher.next().await });
     tokio::task::yield_now().await;
     world.apply(0, vec![put("api", "a", "z1")]);
@@ -443,7 +438,7 @@ async fn waiting_watcher_is_woken() {
 #[tokio::test]
 async fn dropped_next_call_loses_no_changes() {
     let mut world = World::new(limits());
-    let mut watcher = world.open(all(), Start::MonotonicTime).unwrap();
+    let mut watcher = world.open(all(), Start::Now).unwrap();
     for i in 0..10 {
         assert_eq!(watcher.poll(), Seen::Nothing);
         tokio::select! {

@@ -168,7 +168,7 @@ impl Observer {
         let position = watch.position();
         let (view, has_view) = match start {
             // A client that starts now has listed the instances before. Here the test does it.
-            Start::MonotonicTime => (expected.lock().unwrap().selected(watch.selector(), position), true),
+            Start::Now => (expected.lock().unwrap().selected(watch.selector(), position), true),
             Start::After(_) => (view, true),
             Start::Snapshot | Start::OtherCluster => (view, false),
         };

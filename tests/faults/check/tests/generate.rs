@@ -477,7 +477,7 @@ impl Generator {
     fn open(&mut self, watcher: u64, id: u64, selector: &Selector, start: Start) {
         let position = match start {
             Start::After(revision) => revision,
-            Start::Snapshot | Start::MonotonicTime => 0,
+            Start::Snapshot | Start::Now => 0,
         };
         let stream = WatchStream {
             id,
@@ -665,7 +665,7 @@ fn written(applied: &Applied) -> Answer {
         }
     };
     let told = match outcome {
-        Outcome::RegisterEffect { instance, .. }
+        Outcome::Registered { instance, .. }
         | Outcome::Updated {
             instance: Some(instance),
             ..
