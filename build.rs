@@ -73,6 +73,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".roster.internal.v1.SnapshotChunk.data")
         .bytes(".roster.internal.v1.AppendRequest.records")
         .bytes(".roster.internal.v1.ForwardCommand.command")
+        .bytes(".roster.internal.v1.Entry.commands")
         .bytes(".roster.internal.v1.Command.request_id")
         .bytes(".roster.internal.v1.RequestItem.request_id")
         .bytes(".roster.internal.v1.Registered.instance")

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 
-use super::{Incarnation, InstanceKey, LeaseId, Metadata, Revision, Tags, Text, Ttl};
+use super::{Incarnation, InstanceKey, KeyParts, LeaseId, Metadata, Revision, Tags, Text, Ttl};
 
 /// The status of an instance, as its owner reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,10 +106,51 @@ pub struct Instance {
 }
 
 impl InstanceSpec {
-    /// Returns the size of these fields in the API's encoding.
+    /// Returns the size of these fields in the API's encoding. Every field has a number below 16, so its tag takes one
+    /// byte. Empty texts are left out, but the weight is always written.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
-        super::encoded_size::of_spec(self)
+        let Self {
+            key,
+            address,
+            ports,
+            weight,
+            region,
+            zone,
+            version,
+            tags,
+            metadata,
+            status: _, // always takes two bytes
+            incarnation,
+        } = self;
+        let KeyParts { namespace, service, id } = &**key;
+        let key = [namespace.as_str(), service.as_str(), id.as_str()];
+        let texts = [address, region, zone, version];
+        let ports = ports.iter().map(|port| {
+            let Port {
+                name,
+                number,
+                protocol,
+                address,
+            } = port;
+            let texts: usize = [name, protocol, address].into_iter().map(|text| text_len(text)).sum();
+            block_len(texts + 1 + varint_len(u64::from(*number)))
+        });
+        let metadata = metadata
+            .iter()
+            .map(|(key, value)| block_len(text_len(key) + text_len(value)));
+        block_len(key.into_iter().map(text_len).sum())
+            + texts.into_iter().map(|text| text_len(text)).sum::<usize>()
+            + ports.sum::<usize>()
+            + tags.iter().map(|tag| block_len(tag.len())).sum::<usize>()
+            + metadata.sum::<usize>()
+            + (1 + varint_len(u64::from(*weight)))
+            + 2
+            + if incarnation.0 == 0 {
+                0
+            } else {
+                1 + varint_len(incarnation.0)
+            }
     }
 }
 
@@ -154,3 +195,18 @@ impl PartialEq for Instance {
 }
 
 impl Eq for Instance {}
+
+/// Returns the size of a string field, which is left out if it is empty.
+fn text_len(text: &str) -> usize {
+    if text.is_empty() { 0 } else { block_len(text.len()) }
+}
+
+/// Returns the size of a length-delimited field.
+fn block_len(bytes: usize) -> usize {
+    1 + varint_len(bytes as u64) + bytes
+}
+
+fn varint_len(value: u64) -> usize {
+    let bits = (64 - value.leading_zeros()).max(1);
+    bits.div_ceil(7) as usize
+}

@@ -3,7 +3,6 @@
 //! Parsing checks the rules of each field, so a value of one of these types is valid, and no other module checks a
 //! name, a range or a length again. Nothing here depends on gRPC, clocks or I/O.
 
-mod encoded_size;
 mod id;
 mod instance;
 mod key;

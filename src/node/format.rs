@@ -15,9 +15,9 @@ use crate::{
     model::{Member, NodeId, Term},
     peer::Peers,
     raft::Raft,
-    registry::{Command, CommandReply, Format, Request},
+    registry::{CommandReply, Format},
     watch::Hub,
-    wire::log,
+    wire::request::Write,
 };
 
 /// The time for which all members must support a newer format before it is used.
@@ -98,10 +98,9 @@ impl FormatUpgrade {
 
     async fn propose(&self, number: u32, term: Term) {
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        let request = Request::from(Command::SetFormat(Format { number, version }));
-        let encoded = log::request_to_bytes(&request);
+        let write = Write::set_format(Format { number, version });
         let propose_by = self.clock.now() + PROPOSE_MAX;
-        match self.proposer.write(request, encoded, Some(term), propose_by).await {
+        match self.proposer.write(write, Some(term), propose_by).await {
             Ok((_, CommandReply { result: Ok(_), .. })) => tracing::info!(format = number, "raised the format"),
             // The setting format_max has changed meanwhile.
             Ok((

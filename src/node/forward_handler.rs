@@ -12,7 +12,8 @@ use crate::{
     wire::{
         deltas,
         internal::{ForwardRequest, ForwardResponse, forward_request::Request, forward_response::Response},
-        log, reply,
+        reply,
+        request::Write,
     },
 };
 
@@ -45,9 +46,8 @@ impl Node {
             _ if !leads => Err(Failure::NotLeader(self.0.forwarder.leader_id())),
             Request::Command(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
-                let encoded = forwarded.command;
-                let request = log::request_from_bytes(&encoded).map_err(|error| undecodable(from, &error))?;
-                let written = self.0.proposer.write(request, encoded, Some(term), propose_by);
+                let write = Write::decode(forwarded.command).map_err(|error| undecodable(from, &error))?;
+                let written = self.0.proposer.write(write, Some(term), propose_by);
                 let (index, answer) = written.await?;
                 Ok(Response::Command(reply::reply_to_proto(index, &answer)))
             }

@@ -8,23 +8,26 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::{sync::watch, time::Instant};
 
-use super::{Clock, NodeError, leader_clock::LeaderClock, proposer_queue::Failure};
+use super::{
+    Clock, NodeError,
+    leader_clock::LeaderClock,
+    proposer_queue::{Failure, ProposerHandle},
+};
 use crate::{
     model::{LogIndex, Member, NodeId, Revision, Term},
     peer::{Forwarded, PeerError, Peers},
     raft::{Leadership, Raft},
-    registry::{CommandReply, RenewalOutcome, Request as WriteRequest},
+    registry::{CommandReply, RenewalOutcome},
     wire::{
         deltas,
         internal::{
             ForwardCommand, ForwardFailure, ForwardRenewals, ReadIndexRequest, forward_failure::Kind,
             forward_request::Request, forward_response::Response,
         },
-        log, reply,
+        reply,
+        request::Write,
     },
 };
-
-use super::proposer_queue::ProposerHandle;
 
 /// The maximum time that a call waits for a leader and a quorum. It is longer than an election, and shorter than the
 /// deadlines of most callers, so that they can still try another node.
@@ -133,19 +136,15 @@ impl Forwarder {
     }
 
     /// Proposes a request, and returns the reply once the request is applied. `deadline` is the caller's.
-    pub(super) async fn write(
-        &self,
-        request: WriteRequest,
-        deadline: Instant,
-    ) -> Result<(LogIndex, CommandReply), NodeError> {
+    pub(super) async fn write(&self, write: Write, deadline: Instant) -> Result<(LogIndex, CommandReply), NodeError> {
         let start = Instant::now();
         let deadline = deadline.min(start + CALL_TIMEOUT);
         let give_up = deadline.min(start + UNAVAILABLE_AFTER);
         let propose_by = self.on_clock(give_up);
-        let encoded = log::request_to_bytes(&request);
-        let mut request = Some(request);
+        let encoded = write.encoded.clone();
+        let mut write = Some(write);
         loop {
-            let attempt = self.write_once(&mut request, &encoded, propose_by);
+            let attempt = self.write_once(&mut write, &encoded, propose_by);
             let attempt = tokio::time::timeout_at(deadline, attempt).await;
             let failure = match attempt {
                 Ok(Ok(written)) => return Ok(written),
@@ -183,20 +182,19 @@ impl Forwarder {
         }
     }
 
-    /// Makes one attempt. The first one at this node's own proposer takes `request`; later ones decode it again.
+    /// Makes one attempt. The first one at this node's own proposer takes `write`; later ones decode it again.
     async fn write_once(
         &self,
-        request: &mut Option<WriteRequest>,
+        write: &mut Option<Write>,
         encoded: &Bytes,
         propose_by: Duration,
     ) -> Result<(LogIndex, CommandReply), Failure> {
         match self.leader() {
             Leader::Local(_) => {
-                let request = request.take();
-                let request = request.unwrap_or_else(|| {
-                    log::request_from_bytes(encoded).expect("a request that was encoded here can be decoded")
-                });
-                self.proposer.write(request, encoded.clone(), None, propose_by).await
+                let decode = || Write::decode(encoded.clone()).expect("a valid write can be decoded");
+                self.proposer
+                    .write(write.take().unwrap_or_else(decode), None, propose_by)
+                    .await
             }
             Leader::Remote(leader, term) => {
                 let request = |propose_by_ns| {

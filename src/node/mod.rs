@@ -50,8 +50,9 @@ use crate::{
     model::{ClusterId, LeaseId, Member, NodeId, NodeName, Position, Revision, Selector, Term, limits::TTL_MIN_MS},
     peer::Peers,
     raft::Raft,
-    registry::{Outcome, RenewalOutcome, Request, State},
+    registry::{Outcome, RenewalOutcome, State},
     watch::{Hub, ResetReason, Start, Watch, WatchError},
+    wire::request::Write,
 };
 
 /// The maximum time until a renewal is either confirmed or reported as unconfirmed.
@@ -224,15 +225,11 @@ impl Node {
     ///
     /// # Errors
     /// Any [`NodeError`] of a write. Each variant says whether the write may have taken effect.
-    pub async fn write(
-        &self,
-        request: impl Into<Request>,
-        deadline: Instant,
-    ) -> Result<(Revision, Outcome), NodeError> {
+    pub async fn write(&self, write: Write, deadline: Instant) -> Result<(Revision, Outcome), NodeError> {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
         }
-        let (_, reply) = self.0.forwarder.write(request.into(), deadline).await?;
+        let (_, reply) = self.0.forwarder.write(write, deadline).await?;
         let revision = reply.revision;
         reply
             .result

@@ -27,8 +27,9 @@ use super::{
 use crate::{
     lease_clock::{BareStampSchedule, LeaseClock},
     model::{LeaseId, NodeId, Term},
-    raft::{Committed, Leadership, Proposal, ProposeError, Raft},
-    registry::{Command, Entry, RenewalOutcome, Request},
+    raft::{Committed, Leadership, ProposeError, Raft},
+    registry::{Command, RenewalOutcome, Request},
+    wire::{log::Proposal, request::Write},
 };
 
 /// The maximum number of entries in flight. With more, each entry would only be smaller, and an entry's cost hardly
@@ -352,13 +353,14 @@ impl Proposer {
         let Some(lead) = &mut self.lead else { return };
         let stamp = lead.clock.step(now, ack);
         lead.bare.stamped(now, stamp);
-        let entry = Entry {
-            stamp,
-            wall_ms: self.clock.wall_ms(),
-            renewals: ids.clone(),
-            requests,
-        };
-        let proposal = self.raft.propose(lead.term, Proposal::encoded(entry, encoded));
+        let both = requests
+            .into_iter()
+            .zip(encoded)
+            .map(|(request, encoded)| Write { request, encoded });
+        let proposal = self.raft.propose(
+            lead.term,
+            Proposal::new(stamp, self.clock.wall_ms(), ids.clone(), both.collect()),
+        );
         let waiters = Waiters { writes, renewals, ids };
         self.in_flight.push(Box::pin(async move { (waiters, proposal.await) }));
     }

@@ -18,7 +18,7 @@ use crate::{
     model::{LeaseId, LogIndex, NodeId, Revision, Term},
     raft::Raft,
     registry::{CommandReply, RenewalOutcome, Request},
-    wire::log,
+    wire::request::Write,
 };
 
 /// The maximum number of waiting commands. Further callers must try again later.
@@ -157,8 +157,7 @@ impl ProposerHandle {
     /// Returns the reply once the request is applied. `encoded` must be the same request.
     pub(super) async fn write(
         &self,
-        request: Request,
-        encoded: Bytes,
+        Write { request, encoded }: Write,
         term: Option<Term>,
         propose_by: Duration,
     ) -> Result<(LogIndex, CommandReply), Failure> {
@@ -167,7 +166,9 @@ impl ProposerHandle {
         match id {
             // A repeated attempt of an applied write adds nothing, and its caller must learn the first outcome.
             Some(id) if matches!(written, Err(Failure::DiskFull)) && self.raft.remembers(id).await => {
-                let request = log::request_from_bytes(&encoded).expect("a request that was encoded can be decoded");
+                let request = Write::decode(encoded.clone())
+                    .expect("a valid write can be decoded")
+                    .request;
                 self.enqueue(request, true, encoded, term, propose_by).await
             }
             _ => written,

@@ -113,7 +113,7 @@ pub struct PeerHandlers {
     pub forwards: Arc<dyn ForwardHandler>,
 }
 
-/// The gRPC service of the peer port. It is cheap to clone. It accepts `Hello` and `Found` from the start, and all
+/// The gRPC service of the peer port. It is cheap to clone. It accepts `Hello` and `Bootstrap` from the start, and all
 /// other calls after [`PeerService::set_handlers`].
 #[derive(Clone)]
 pub struct PeerService {
@@ -122,7 +122,7 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Creates a service that accepts only `Hello` and `Found`.
+    /// Creates a service that accepts only `Hello` and `Bootstrap`.
     #[must_use]
     pub fn new(bootstrap: Arc<dyn BootstrapHandler>) -> Self {
         Self {

@@ -17,8 +17,8 @@ use super::types::{
     LogEntry, LogId, Membership, NodeAddress, Payload, Record, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id,
 };
 use crate::{
-    model::{LogIndex, Member, NodeId, NodeName, Term},
-    registry::{Command, Entry, Format},
+    model::{Member, NodeId, NodeName},
+    registry::{Command, Format},
     wire::{DecodeError, FORMAT, decode_known, internal, log},
 };
 
@@ -105,8 +105,6 @@ fn number(what: &str, value: u64) -> Result<u64, Malformed> {
 pub(super) fn log_id_to_proto(id: &LogId) -> internal::LogId {
     internal::LogId {
         term: id.committed_leader_id().term,
-        // The term alone identifies the leadership.
-        leader_id: 0,
         index: id.index(),
     }
 }
@@ -258,7 +256,6 @@ pub(super) fn record_to_bytes(record: &Record) -> Bytes {
     let encode = |payload: Proto| {
         let record = internal::LogRecord {
             term: record.log_id.committed_leader_id().term,
-            leader_id: 0,
             index: record.log_id.index(),
             payload: Some(payload),
         };
@@ -266,10 +263,7 @@ pub(super) fn record_to_bytes(record: &Record) -> Bytes {
     };
     match &record.payload {
         EntryPayload::Blank => encode(Proto::Blank(internal::Blank {})),
-        EntryPayload::Normal(entry) => entry.record(|entry: &Entry, commands: &[Bytes]| {
-            let term = Term(record.log_id.committed_leader_id().term);
-            log::entry_record(term, LogIndex(record.log_id.index()), entry, commands)
-        }),
+        EntryPayload::Normal(entry) => entry.record(|entry| encode(Proto::Entry(entry))),
         EntryPayload::Membership(membership) => encode(Proto::Membership(membership_to_proto(membership))),
     }
 }
@@ -313,12 +307,7 @@ fn last_format(records: &[Record]) -> Option<Format> {
 /// Decodes a record.
 pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, Malformed> {
     use internal::log_record::Payload as Proto;
-    let internal::LogRecord {
-        term,
-        leader_id: _, // The term alone identifies the leadership.
-        index,
-        payload,
-    } = decode_known(bytes.clone())?;
+    let internal::LogRecord { term, index, payload } = decode_known(bytes.clone())?;
     let id = log_id(number("term", term)?, number("log index", index)?);
     let payload: Payload = match payload {
         Some(Proto::Blank(internal::Blank {})) => EntryPayload::Blank,
@@ -421,6 +410,7 @@ mod tests {
     use crate::model::{LeaseId, LeaseTime};
 
     use super::*;
+    use crate::wire::request::Write;
 
     fn address(name: &str) -> NodeAddress {
         NodeAddress {
@@ -441,16 +431,11 @@ mod tests {
     }
 
     fn records() -> Vec<Record> {
-        let entry = Entry {
-            stamp: LeaseTime(7),
-            wall_ms: 8,
-            renewals: vec![LeaseId(1), LeaseId(5)],
-            requests: vec![],
-        };
+        let entry = log::Proposal::new(LeaseTime(7), 8, vec![LeaseId(1), LeaseId(5)], vec![]);
         vec![
             Record::new(log_id(1, 3), EntryPayload::Blank),
             Record::new(log_id(1, 4), EntryPayload::Membership(joint())),
-            Record::new(log_id(2, 5), EntryPayload::Normal(LogEntry::new(entry.into()))),
+            Record::new(log_id(2, 5), EntryPayload::Normal(LogEntry::new(entry))),
         ]
     }
 
@@ -480,11 +465,8 @@ mod tests {
             number: FORMAT + 1,
             version: "9.8.7".into(),
         };
-        let raise = Entry {
-            requests: vec![Command::SetFormat(format).into()],
-            ..Entry::default()
-        };
-        let raise = Record::new(log_id(1, 3), EntryPayload::Normal(LogEntry::new(raise.into())));
+        let raise = log::Proposal::new(LeaseTime(0), 0, vec![], vec![Write::set_format(format)]);
+        let raise = Record::new(log_id(1, 3), EntryPayload::Normal(LogEntry::new(raise)));
         let mut newer = record_to_bytes(&Record::new(log_id(1, 4), EntryPayload::Blank)).to_vec();
         prost::encoding::uint32::encode(99, &1, &mut newer);
         let newer = Bytes::from(newer);

@@ -16,6 +16,7 @@ use std::{
     env, fs,
     io::{Read as _, Write as _},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -31,26 +32,23 @@ use super::{
     types::{LogEntry, Membership, NodeAddress, Record, SnapshotMeta, StoredMembership, log_id},
 };
 use crate::{
-    model::{
-        Hold, Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Namespace, Port, RequestId,
-        Revision, ServiceName, Status, Ttl,
-    },
-    registry::{
-        BatchRegister, Command, Deregister, Entry, Format, Register, Registry, Request, SettingsChange, State, Update,
-    },
+    model::{LeaseId, LeaseTime},
+    registry::{Format, Registry, State},
     storage::{DataDir, SnapshotStore},
     wire::{
-        FORMAT,
+        FORMAT, internal,
+        log::Proposal,
+        request::{Write, WriteRequest},
         snapshot::{item_to_proto, write_item},
+        time::duration_to_proto,
+        v1::{self, batch_register_request::Hold as BatchHold, instance::Status, register_request::Hold},
     },
 };
 
 const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 
 /// Fields that no node writes to its log or snapshots.
-const UNUSED: [&str; 12] = [
-    "roster.internal.v1.LogRecord.leader_id",
-    "roster.internal.v1.LogId.leader_id",
+const UNUSED: [&str; 10] = [
     "roster.internal.v1.CommandReply.log_index",
     "roster.internal.v1.Granted.own",
     // Snapshots contain shorter forms of these.
@@ -188,123 +186,152 @@ fn membership() -> Membership {
     Membership::new(vec![[1, 2, 3].into()], BTreeMap::from(nodes)).unwrap()
 }
 
-fn key(service: &str, id: &str) -> InstanceKey {
-    InstanceKey::new(
-        Namespace::parse("prod").unwrap(),
-        ServiceName::parse(service).unwrap(),
-        InstanceId::parse(id).unwrap(),
-    )
+fn key(id: &str) -> Option<v1::InstanceKey> {
+    Some(v1::InstanceKey {
+        namespace: "prod".into(),
+        service: "web".into(),
+        id: id.into(),
+    })
 }
 
-fn ttl(ms: u64) -> Ttl {
-    Ttl::from_ms(ms).unwrap()
+fn ttl(ms: u64) -> Option<prost_types::Duration> {
+    Some(duration_to_proto(Duration::from_millis(ms)))
 }
 
-/// Returns an instance with all fields set.
-fn spec(id: &str, incarnation: u64) -> InstanceSpec {
-    InstanceSpec {
-        key: key("web", id),
+/// Returns an instance with all of the owner's fields.
+fn instance(id: &str, incarnation: i64) -> v1::Instance {
+    v1::Instance {
+        key: key(id),
         address: "10.0.0.7".into(),
-        ports: [Port {
+        ports: vec![v1::Port {
             name: "http".into(),
             number: 8080,
             protocol: "tcp".into(),
             address: "10.0.0.8".into(),
-        }]
-        .into(),
-        weight: 7,
+        }],
+        weight: Some(7),
         region: "eu".into(),
         zone: "eu-1".into(),
         version: "1.2".into(),
-        tags: ["blue".to_owned()].into(),
-        metadata: [("team", "x")].into(),
-        status: Status::Starting,
-        incarnation: Incarnation(incarnation),
+        tags: vec!["blue".into()],
+        metadata: [("team".into(), "x".into())].into(),
+        status: Status::Starting.into(),
+        incarnation,
+        ..v1::Instance::default()
     }
 }
 
-fn register(id: &str, incarnation: u64, hold: Hold) -> Command {
-    Command::Register(Register {
-        instance: spec(id, incarnation),
-        hold,
-        expected_mod_revision: None,
+fn register(id: &str, incarnation: i64, hold: Hold) -> WriteRequest {
+    WriteRequest::Register(v1::RegisterRequest {
+        instance: Some(instance(id, incarnation)),
+        hold: Some(hold),
+        ..Default::default()
     })
 }
 
-fn deregister(id: &str, expected: Option<u64>, lease: Option<u64>) -> Command {
-    Command::Deregister(Deregister {
-        key: key("web", id),
-        expected_mod_revision: expected.map(Revision),
-        incarnation: Incarnation(9),
-        lease_id: lease.map(LeaseId),
+/// Returns a Register that relies on all defaults.
+fn minimal_register() -> WriteRequest {
+    let key = key("minimal").map(|key| v1::InstanceKey {
+        namespace: String::new(),
+        ..key
+    });
+    let address = "10.0.0.7".into();
+    WriteRequest::Register(v1::RegisterRequest {
+        instance: Some(v1::Instance {
+            key,
+            address,
+            ..Default::default()
+        }),
+        ..Default::default()
     })
 }
 
-fn update(id: &str) -> Command {
-    Command::Update(Update {
-        key: key("web", id),
-        status: Some(Status::Draining),
+fn deregister(id: &str, expected_mod_revision: Option<i64>, lease: Option<i64>) -> WriteRequest {
+    WriteRequest::Deregister(v1::DeregisterRequest {
+        key: key(id),
+        expected_mod_revision,
+        incarnation: 9,
+        lease_id: lease.unwrap_or_default(),
+        ..Default::default()
+    })
+}
+
+fn update(id: &str) -> WriteRequest {
+    WriteRequest::Update(v1::UpdateRequest {
+        key: key(id),
+        status: Status::Draining.into(),
         weight: Some(0),
         version: Some("1.3".into()),
-        add_tags: ["green".to_owned()].into(),
-        remove_tags: ["blue".to_owned()].into(),
-        set_metadata: [("k".to_owned(), "v".to_owned())].into(),
-        remove_metadata: ["team".to_owned()].into(),
-        expected_mod_revision: Some(Revision(4)),
-        incarnation: Incarnation(5),
+        add_tags: vec!["green".into()],
+        remove_tags: vec!["blue".into()],
+        set_metadata: [("k".into(), "v".into())].into(),
+        remove_metadata: vec!["team".into()],
+        expected_mod_revision: Some(4),
+        incarnation: 5,
+        ..Default::default()
     })
 }
 
-fn batch(hold: Hold) -> Command {
-    let instances = vec![spec("b", 0), spec("c", 3)];
-    Command::BatchRegister(BatchRegister { instances, hold })
+fn batch(hold: BatchHold) -> WriteRequest {
+    WriteRequest::BatchRegister(v1::BatchRegisterRequest {
+        instances: vec![instance("b", 0), instance("c", 3)],
+        hold: Some(hold),
+        ..Default::default()
+    })
 }
 
-fn grant(lease_id: Option<u64>, ms: u64) -> Command {
-    Command::GrantLease {
-        lease_id: lease_id.map(LeaseId),
+fn grant(lease_id: Option<i64>, ms: u64) -> WriteRequest {
+    WriteRequest::GrantLease(v1::GrantLeaseRequest {
+        lease_id: lease_id.unwrap_or_default(),
         ttl: ttl(ms),
-    }
+        ..Default::default()
+    })
 }
 
-fn change_settings() -> Command {
-    Command::ChangeSettings(SettingsChange {
+fn change_settings() -> WriteRequest {
+    let settings = Some(v1::Settings {
         max_instances: Some(5),
         max_leases: Some(4),
-        max_instances_per_lease: Some(3),
+        max_instances_per_lease: Some(2),
         max_fences: Some(50),
         format_max: Some(Format::FIRST),
         max_remembered_requests: Some(60),
+    });
+    WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
+        settings,
+        ..Default::default()
     })
 }
 
 /// Returns entries with every command, every outcome and every rejection. Each entry has a time in seconds.
 #[rustfmt::skip] // one entry per line is easier to read
-fn entries() -> Vec<(u64, Vec<Command>)> {
-    let own = Hold::Own { ttl: ttl(2_500) };
-    let shared = |id| Hold::Shared { lease_id: LeaseId(id) };
-    let mine = LeaseId::FIRST_CALLER_CHOSEN.0 + 5;
-    let revoke = || Command::RevokeLease { lease_id: LeaseId(1) };
-    let expecting = |revision| Command::Register(Register {
-        instance: spec("a", 5),
-        hold: own,
-        expected_mod_revision: Some(Revision(revision)),
+fn entries() -> Vec<(u64, Vec<WriteRequest>)> {
+    let own = Hold::OwnLease(v1::OwnLease { ttl: ttl(2_500) });
+    let (shared, permanent) = (Hold::LeaseId, Hold::Permanent(true));
+    let mine = LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 5;
+    let revoke = || WriteRequest::RevokeLease(v1::RevokeLeaseRequest { lease_id: 1, ..Default::default() });
+    let set_format = WriteRequest::SetFormat(internal::SetFormat { format: Format::FIRST, version: String::new() });
+    let expecting = |revision| WriteRequest::Register(v1::RegisterRequest {
+        instance: Some(instance("a", 5)),
+        hold: Some(own),
+        expected_mod_revision: Some(revision),
+        ..Default::default()
     });
     vec![
         (1, vec![grant(None, 60_000), grant(Some(mine), 30_000), grant(Some(mine), 30_000)]),
         (1, vec![register("gone", 8, own), register("a", 5, own), register("a", 5, own)]),
-        (2, vec![update("a"), batch(shared(1)), batch(shared(1))]),
-        (2, vec![register("d", 1, Hold::Permanent), register("d", 1, shared(mine))]),
+        (2, vec![update("a"), batch(BatchHold::LeaseId(1)), batch(BatchHold::LeaseId(1))]),
+        (2, vec![register("d", 1, permanent), register("d", 1, shared(mine))]),
         (3, vec![deregister("gone", None, Some(2)), deregister("gone", None, None), grant(Some(mine), 30_000)]),
         // Rejections.
         (3, vec![update("nobody"), expecting(99), register("a", 4, own), register("x", 0, shared(77))]),
-        (3, vec![grant(Some(mine), 40_000), grant(Some(7), 40_000)]),
-        (4, vec![change_settings(), Command::SetFormat(Format::default())]),
-        (4, vec![register("e", 0, own), register("f", 0, own), grant(None, 5_000), register("g", 0, Hold::Permanent)]),
+        (3, vec![grant(Some(mine), 40_000), register("x", 0, shared(3))]),
+        (4, vec![change_settings(), set_format, register("x", 0, shared(1))]),
+        (4, vec![register("e", 0, own), register("f", 0, own), grant(None, 5_000), register("g", 0, permanent)]),
         // The own leases end.
         (9, vec![revoke(), revoke()]),
         (9, vec![expecting(0), deregister("d", Some(99), None)]),
-        (80, vec![register("a", 6, Hold::Permanent)]),
+        (80, vec![register("a", 6, permanent), batch(BatchHold::Permanent(true)), minimal_register()]),
     ]
 }
 
@@ -312,22 +339,19 @@ fn records() -> Vec<Record> {
     let mut payloads = vec![EntryPayload::Membership(membership()), EntryPayload::Blank];
     let mut number = 0_u8;
     for (seconds, commands) in entries() {
-        let requests = commands.into_iter().map(|command| {
+        let writes = commands.into_iter().map(|request| {
             number += 1;
-            let id = Some(RequestId([number; 16]));
-            Request {
-                id,
-                checksum: 7,
-                command,
-            }
+            let command = internal::Command {
+                request: Some(request),
+                request_id: vec![number; 16].into(),
+                request_checksum: 7,
+            };
+            Write::decode(command.encode_to_vec().into()).unwrap()
         });
-        let entry = Entry {
-            stamp: LeaseTime(seconds * 1_000_000_000),
-            wall_ms: 1_750_000_000_123 + seconds * 1_000,
-            renewals: vec![LeaseId(1), LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 5)],
-            requests: requests.collect(),
-        };
-        payloads.push(EntryPayload::Normal(LogEntry::new(entry.into())));
+        let (stamp, wall_ms) = (LeaseTime(seconds * 1_000_000_000), 1_750_000_000_123 + seconds * 1_000);
+        let renewals = vec![LeaseId(1), LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 5)];
+        let proposal = Proposal::new(stamp, wall_ms, renewals, writes.collect());
+        payloads.push(EntryPayload::Normal(LogEntry::new(proposal)));
     }
     (0..)
         .zip(payloads)
@@ -393,7 +417,7 @@ fn recording_has_every_field() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let message = |name: &str| pool.get_message_by_name(&format!("roster.internal.v1.{name}")).unwrap();
     let (mut used, mut known) = (BTreeSet::new(), BTreeSet::new());
-    for name in ["LogRecord", "SnapshotItem", "SnapshotMeta"] {
+    for name in ["LogRecord", "Command", "SnapshotItem", "SnapshotMeta"] {
         known_fields(&message(name), &mut known);
     }
     let mut read = |name: &str, bytes: &[u8]| {
@@ -401,7 +425,11 @@ fn recording_has_every_field() {
     };
     let mut registry = Registry::new();
     for record in records() {
-        read("LogRecord", &codec::record_to_bytes(&record));
+        let bytes = codec::record_to_bytes(&record);
+        read("LogRecord", &bytes);
+        if let Some(internal::log_record::Payload::Entry(entry)) = internal::LogRecord::decode(bytes).unwrap().payload {
+            entry.commands.iter().for_each(|command| read("Command", command));
+        }
         apply(&mut registry, &record);
         for item in registry.state().items() {
             read("SnapshotItem", &item_to_proto(&item).encode_to_vec());
@@ -415,6 +443,8 @@ fn recording_has_every_field() {
     let missing: Vec<_> = known
         .difference(&used)
         .filter(|field| !UNUSED.contains(&field.as_str()))
+        // The log contains the hash instead.
+        .filter(|field| !field.ends_with("Request.request_id"))
         .collect();
     assert!(missing.is_empty(), "add these fields to `entries`: {missing:#?}");
 }

@@ -40,7 +40,7 @@ use super::{
     snapshot::{self, SNAPSHOT_HEADROOM_BYTES},
     state_machine::StateMachine,
     status::{RaftStatus, Role, role_of, status_of},
-    types::{CommittedLeader, LogEntry, NodeAddress, Proposal, ProposalResponder, TypeConfig},
+    types::{CommittedLeader, LogEntry, NodeAddress, ProposalResponder, TypeConfig},
 };
 use crate::{
     blocking,
@@ -49,6 +49,7 @@ use crate::{
     registry::{Applied, State},
     storage::{LogStorage, SnapshotStore},
     watch::Hub,
+    wire::log::Proposal,
 };
 
 /// The delay before a snapshot that is still due is requested again.
@@ -234,12 +235,11 @@ impl Raft {
 
     /// Proposes an entry for a term that this node leads. Entries are appended in the order of the calls, not of the
     /// polls. Dropping the future abandons the result, not the entry.
-    pub fn propose<P: Into<Proposal>>(
+    pub fn propose(
         &self,
         term: Term,
-        proposal: P,
-    ) -> impl Future<Output = Result<Committed, ProposeError>> + Send + use<P> {
-        let proposal = proposal.into();
+        proposal: Proposal,
+    ) -> impl Future<Output = Result<Committed, ProposeError>> + Send + use<> {
         // Injected bug: watchers receive changes that were only proposed.
         inject_bug!("uncommitted-change-delivered" => { self.publish_uncommitted(&proposal.entry); });
         let (reply, replied) = ProposalResponder::new();

@@ -53,7 +53,6 @@ pub use leadership::{Lead, Leadership};
 pub use options::RaftOptions;
 pub use status::{MemberProgress, RaftStatus, Role};
 pub use timings::{KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, Timings};
-pub use types::Proposal;
 
 type Core = openraft::Raft<types::TypeConfig, state_machine::StateMachine>;
 type Metrics = openraft::RaftMetrics<types::TypeConfig>;

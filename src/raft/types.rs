@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::snapshot::SnapshotData;
 use crate::{
     registry::{Applied, Entry},
-    wire::log,
+    wire::{internal, log::Proposal},
 };
 
 /// The type configuration for openraft. A term has at most one leader, so the term alone identifies a leadership.
@@ -79,39 +79,14 @@ pub(crate) struct NodeAddress {
     pub(super) client_address: String,
 }
 
-/// An entry to propose.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Proposal {
-    pub(super) entry: Entry,
-    /// The encoded commands, as the log will contain them.
-    pub(super) commands: Vec<Bytes>,
-}
-
-impl Proposal {
-    /// Creates a proposal from an entry and the encoding of each of its commands. Encoding them in advance makes
-    /// proposing faster.
-    #[must_use]
-    pub fn encoded(entry: Entry, commands: Vec<Bytes>) -> Self {
-        debug_assert_eq!(entry.requests.len(), commands.len(), "each request needs an encoding");
-        Self { entry, commands }
-    }
-}
-
-impl From<Entry> for Proposal {
-    fn from(entry: Entry) -> Self {
-        let commands = entry.requests.iter().map(log::request_to_bytes).collect();
-        Self { entry, commands }
-    }
-}
-
 /// An entry in the log. The store, the replication streams and apply share one copy of it.
 #[derive(Clone)]
 pub(crate) struct LogEntry(Arc<Shared>);
 
 struct Shared {
     entry: Entry,
-    /// The encoded commands. They are removed once `record` contains them.
-    commands: Mutex<Vec<Bytes>>,
+    /// The message of a proposed entry, until `record` contains it.
+    message: Mutex<internal::Entry>,
     /// The encoded log record. It exists once the entry's log index is known.
     record: OnceLock<Bytes>,
 }
@@ -119,10 +94,10 @@ struct Shared {
 impl LogEntry {
     /// Creates a log entry from a proposal.
     pub(super) fn new(proposal: Proposal) -> Self {
-        let Proposal { entry, commands } = proposal;
+        let Proposal { entry, message } = proposal;
         Self(Arc::new(Shared {
             entry,
-            commands: Mutex::new(commands),
+            message: Mutex::new(message),
             record: OnceLock::new(),
         }))
     }
@@ -131,7 +106,7 @@ impl LogEntry {
     pub(super) fn from_record(entry: Entry, record: Bytes) -> Self {
         Self(Arc::new(Shared {
             entry,
-            commands: Mutex::default(),
+            message: Mutex::default(),
             record: OnceLock::from(record),
         }))
     }
@@ -140,12 +115,12 @@ impl LogEntry {
         &self.0.entry
     }
 
-    /// Returns the encoded record. If there is none yet, `encode` creates it from the entry and its encoded commands.
+    /// Returns the encoded record. If there is none yet, `encode` creates it from the entry's message.
     /// An entry has only one place in the log, so the bytes never differ.
-    pub(super) fn record(&self, encode: impl FnOnce(&Entry, &[Bytes]) -> Bytes) -> Bytes {
+    pub(super) fn record(&self, encode: impl FnOnce(internal::Entry) -> Bytes) -> Bytes {
         let encode = || {
-            let mut commands = self.0.commands.lock().unwrap_or_else(PoisonError::into_inner);
-            encode(&self.0.entry, &std::mem::take(&mut *commands))
+            let mut message = self.0.message.lock().unwrap_or_else(PoisonError::into_inner);
+            encode(std::mem::take(&mut *message))
         };
         self.0.record.get_or_init(encode).clone()
     }

@@ -8,19 +8,20 @@ use std::{
 };
 
 use futures_util::Stream;
+use rand::Rng as _;
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Status, metadata::MetadataMap};
+use tonic::{Request, Status, metadata::MetadataMap};
 
-use super::status::{CallKind, error_status};
+use super::status::{CallKind, bad_write, error_status};
 use crate::{
-    model::Revision,
+    model::{InstanceId, Revision},
     node::{Node, NodeError, Read, ReadOptions},
-    registry::{self, Outcome},
+    registry::Outcome,
     wire::{
         ApiError, Reason,
         header::Header,
-        request::{self, Consistency},
+        request::{self, Consistency, Write, WriteRequest},
     },
 };
 
@@ -112,15 +113,26 @@ pub(super) async fn read(node: &Node, options: request::ReadOptions, deadline: I
         .map_err(|error| error_status(error, CallKind::Read))
 }
 
-/// Proposes a request. Returns the header of the response, and the outcome.
-pub(super) async fn write(
-    node: &Node,
-    request: registry::Request,
-    deadline: Instant,
-) -> Result<(Header<'_>, Outcome), Status> {
-    let written = node.write(request, deadline).await;
+/// Checks a write and proposes it. Returns the header of the response, and the outcome.
+pub(super) async fn write(node: &Node, request: Request<WriteRequest>) -> Result<(Header<'_>, Outcome), Status> {
+    let deadline = deadline(request.metadata());
+    propose(node, check_write(request.into_inner())?, deadline).await
+}
+
+pub(super) fn check_write(request: WriteRequest) -> Result<Write, Status> {
+    Write::new(request, random_id).map_err(bad_write)
+}
+
+pub(super) async fn propose(node: &Node, write: Write, deadline: Instant) -> Result<(Header<'_>, Outcome), Status> {
+    let written = node.write(write, deadline).await;
     let (revision, outcome) = written.map_err(|error| error_status(error, CallKind::Write))?;
     Ok((header(node, revision, Freshness::Linearizable), outcome))
+}
+
+/// Returns 16 random hex digits.
+fn random_id() -> InstanceId {
+    let text = format!("{:016x}", rand::rng().random::<u64>());
+    InstanceId::parse(&text).expect("hex digits are a valid id")
 }
 
 /// Returns the error for an outcome that doesn't belong to the command. Only a bug in Roster can cause it.

@@ -4,8 +4,7 @@ use tonic::{Request, Response, Status};
 
 use super::{
     call::{Freshness, deadline, header, mismatched, read, write},
-    registry::{bad_read, bad_write},
-    status::{CallKind, error_status, invalid},
+    status::{CallKind, bad_read, error_status, invalid},
 };
 use crate::{
     model::LogIndex,
@@ -14,9 +13,9 @@ use crate::{
     wire::{
         FieldErrors, Path,
         member::member_to_proto,
-        request,
+        request::{self, WriteRequest},
         served::cluster_server::Cluster,
-        settings::{check_ranges, settings_to_proto},
+        settings::settings_to_proto,
         time::duration_to_proto,
         v1,
     },
@@ -92,11 +91,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangeSettingsRequest>,
     ) -> Result<Response<v1::ChangeSettingsResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        let request = request.into_inner();
-        check_ranges(&request.settings.unwrap_or_default()).map_err(bad_write)?;
-        let change = request::change_settings(request).map_err(bad_write)?;
-        let (header, outcome) = write(&self.node, change, deadline).await?;
+        let (header, outcome) = write(&self.node, request.map(WriteRequest::ChangeSettings)).await?;
         let Outcome::SettingsChanged(settings) = outcome else {
             return Err(mismatched());
         };

@@ -8,8 +8,7 @@ use tonic::{Status, Streaming};
 
 use super::{
     call::{Batches, Freshness, ResponseSender, ResponseStream, SendError, header, stalled},
-    registry::bad_write,
-    status::{CallKind, error_status, stream_error},
+    status::{CallKind, bad_write, error_status, stream_error},
 };
 use crate::{
     model::{LeaseId, Revision, limits::RENEWAL_IDS_MAX},

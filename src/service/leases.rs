@@ -8,8 +8,8 @@ use super::{
     call::{Batches, deadline, header, mismatched, write},
     keep_alive,
     paging::{PAGE_MAX_BYTES, PageSource, fill, fill_page, forward_page, open_page, page_expired},
-    registry::{bad_read, bad_write, encode_if_forwardable},
-    status::{CallKind, error_status, no_lease},
+    registry::encode_if_forwardable,
+    status::{CallKind, bad_read, bad_write, error_status, no_lease},
 };
 use crate::{
     model::LeaseId,
@@ -20,7 +20,8 @@ use crate::{
         internal::forward_page_request::Method,
         lease::{count_to_proto, lease_to_proto},
         page_token::After,
-        raw, request,
+        raw,
+        request::{self, WriteRequest},
         served::leases_server::Leases,
         time::duration_to_proto,
         v1,
@@ -111,9 +112,7 @@ impl Leases for LeasesService {
         &self,
         request: Request<v1::GrantLeaseRequest>,
     ) -> Result<Response<v1::GrantLeaseResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        let grant = request::grant_lease(request.into_inner()).map_err(bad_write)?;
-        let (header, outcome) = write(&self.node, grant, deadline).await?;
+        let (header, outcome) = write(&self.node, request.map(WriteRequest::GrantLease)).await?;
         let Outcome::Granted(lease) = outcome else {
             return Err(mismatched());
         };
@@ -128,9 +127,7 @@ impl Leases for LeasesService {
         &self,
         request: Request<v1::RevokeLeaseRequest>,
     ) -> Result<Response<v1::RevokeLeaseResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        let revoke = request::revoke_lease(request.into_inner()).map_err(bad_write)?;
-        let (header, outcome) = write(&self.node, revoke, deadline).await?;
+        let (header, outcome) = write(&self.node, request.map(WriteRequest::RevokeLease)).await?;
         let Outcome::Revoked { existed, removed } = outcome else {
             return Err(mismatched());
         };

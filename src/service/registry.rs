@@ -4,24 +4,31 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use rand::Rng as _;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{Freshness, ResponseStream, deadline, header, mismatched, read, write},
+    call::{Freshness, ResponseStream, check_write, deadline, header, mismatched, propose, read, write},
     paging::{PageSource, fill_instances, fill_page, forward_page, open_page, page_expired},
-    status::{CallKind, error_status, invalid, no_instance},
+    status::{CallKind, bad_read, error_status, no_instance},
     watch,
 };
 use crate::{
-    model::{Instance, InstanceId},
+    model::Instance,
     node::{Node, NodeError},
-    registry::Outcome,
+    registry::{BatchRegister, Command, Outcome},
     wire::{
-        FieldErrors, instance::encoded, internal::forward_page_request::Method, lease::count_to_proto,
-        member::encoded_position, page_token::After, raw, reply::registered_to_proto, request,
-        served::registry_server::Registry, time::duration_to_proto, v1,
+        instance::encoded,
+        internal::forward_page_request::Method,
+        lease::count_to_proto,
+        member::encoded_position,
+        page_token::After,
+        raw,
+        reply::registered_to_proto,
+        request::{self, WriteRequest},
+        served::registry_server::Registry,
+        time::duration_to_proto,
+        v1,
     },
 };
 
@@ -150,9 +157,7 @@ impl RegistryService {
 #[tonic::async_trait]
 impl Registry for RegistryService {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<raw::RegisterResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        let register = request::register(request.into_inner(), random_id).map_err(bad_write)?;
-        let (header, outcome) = write(&self.node, register, deadline).await?;
+        let (header, outcome) = write(&self.node, request.map(WriteRequest::Register)).await?;
         let Outcome::Registered { instance, effect } = outcome else {
             return Err(mismatched());
         };
@@ -169,8 +174,12 @@ impl Registry for RegistryService {
         request: Request<v1::BatchRegisterRequest>,
     ) -> Result<Response<v1::BatchRegisterResponse>, Status> {
         let deadline = deadline(request.metadata());
-        let (batch, ids) = request::batch_register(request.into_inner(), random_id).map_err(bad_write)?;
-        let (header, outcome) = write(&self.node, batch, deadline).await?;
+        let batch = check_write(WriteRequest::BatchRegister(request.into_inner()))?;
+        let Command::BatchRegister(BatchRegister { instances, .. }) = &batch.request.command else {
+            return Err(mismatched());
+        };
+        let ids = instances.iter().map(|spec| spec.key.id.as_str().to_owned()).collect();
+        let (header, outcome) = propose(&self.node, batch, deadline).await?;
         let Outcome::BatchRegistered { changed } = outcome else {
             return Err(mismatched());
         };
@@ -182,9 +191,7 @@ impl Registry for RegistryService {
     }
 
     async fn update(&self, request: Request<v1::UpdateRequest>) -> Result<Response<raw::UpdateResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        let update = request::update(request.into_inner()).map_err(bad_write)?;
-        let (header, outcome) = write(&self.node, update, deadline).await?;
+        let (header, outcome) = write(&self.node, request.map(WriteRequest::Update)).await?;
         let Outcome::Updated { instance, changed } = outcome else {
             return Err(mismatched());
         };
@@ -200,9 +207,7 @@ impl Registry for RegistryService {
         &self,
         request: Request<v1::DeregisterRequest>,
     ) -> Result<Response<v1::DeregisterResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        let deregister = request::deregister(request.into_inner()).map_err(bad_write)?;
-        let (header, outcome) = write(&self.node, deregister, deadline).await?;
+        let (header, outcome) = write(&self.node, request.map(WriteRequest::Deregister)).await?;
         let Outcome::Deregistered { existed } = outcome else {
             return Err(mismatched());
         };
@@ -271,12 +276,6 @@ impl Registry for RegistryService {
     }
 }
 
-/// Returns 16 random hex digits.
-fn random_id() -> InstanceId {
-    let text = format!("{:016x}", rand::rng().random::<u64>());
-    InstanceId::parse(&text).expect("hex digits are a valid id")
-}
-
 fn renew_after(instance: &Instance) -> Option<prost_types::Duration> {
     instance.lease.map(|(_, ttl)| duration_to_proto(ttl.renew_after()))
 }
@@ -292,12 +291,4 @@ pub(super) fn encode_if_forwardable(page_token: &str, encode: impl FnOnce() -> V
     } else {
         encode().into()
     }
-}
-
-pub(super) fn bad_read(errors: FieldErrors) -> Status {
-    invalid(errors, CallKind::Read)
-}
-
-pub(super) fn bad_write(errors: FieldErrors) -> Status {
-    invalid(errors, CallKind::Write)
 }

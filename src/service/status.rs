@@ -180,6 +180,14 @@ fn with_quota(mut detail: ApiError, quota: (String, String)) -> ApiError {
     detail
 }
 
+pub(super) fn bad_read(errors: FieldErrors) -> Status {
+    invalid(errors, CallKind::Read)
+}
+
+pub(super) fn bad_write(errors: FieldErrors) -> Status {
+    invalid(errors, CallKind::Write)
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -92,34 +92,10 @@ fn long(bytes: u32) -> usize {
 
 /// Returns the encoded size of an instance, or an estimate if it hasn't been encoded yet.
 fn instance_bytes(instance: &Instance) -> usize {
-    if let Some(encoded) = instance.encoded.get() {
-        return encoded.len();
+    match instance.encoded.get() {
+        Some(encoded) => encoded.len(),
+        None => instance.spec.encoded_bytes() + FIXED_BYTES,
     }
-    let spec = &instance.spec;
-    let text = |text: &str| {
-        if text.is_empty() {
-            0
-        } else {
-            text.len() + TEXT_OVERHEAD_BYTES
-        }
-    };
-    let ports = spec.ports.iter().map(|port| {
-        // A port is a message of its own. Its number takes up to four bytes.
-        2 * TEXT_OVERHEAD_BYTES + text(&port.name) + text(&port.protocol) + text(&port.address)
-    });
-    let metadata = spec
-        .metadata
-        .iter()
-        .map(|(key, value)| TEXT_OVERHEAD_BYTES + text(key) + text(value));
-    FIXED_BYTES
-        + key_bytes(&spec.key)
-        + text(&spec.address)
-        + text(&spec.region)
-        + text(&spec.zone)
-        + text(&spec.version)
-        + ports.sum::<usize>()
-        + spec.tags.iter().map(|tag| text(tag)).sum::<usize>()
-        + metadata.sum::<usize>()
 }
 
 fn key_bytes(key: &InstanceKey) -> usize {

@@ -3,7 +3,7 @@
 use bytes::Buf;
 use prost::Message;
 
-use super::FieldErrors;
+use super::{FieldErrors, Path};
 
 /// An error in data from the disk or from another node.
 #[derive(Debug, thiserror::Error)]
@@ -47,4 +47,13 @@ pub fn decode_known<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeEr
     } else {
         Err(DecodeError::NewerVersion)
     }
+}
+
+/// Returns the error for a `oneof` or a message that is missing.
+pub(super) fn unset(field: &str) -> DecodeError {
+    FieldErrors::one(
+        &Path::Root.field(field),
+        "is missing, or has a type that this version does not know",
+    )
+    .into()
 }

@@ -159,16 +159,41 @@ impl From<FieldErrors> for ApiError {
 #[derive(Debug, Default)]
 pub struct Fields {
     errors: FieldErrors,
+    /// True if a node has accepted the message before; see [`Self::check_stored`].
+    stored: bool,
 }
 
 impl Fields {
-    /// Returns the value that `read` returns, or all violations that it recorded.
+    /// Returns the value that `read` returns, unless it has recorded violations.
     pub(crate) fn check<T>(read: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         let mut fields = Self::default();
         let value = read(&mut fields);
-        match value {
-            Some(value) if fields.errors.is_empty() => Ok(value),
-            _ => Err(fields.errors),
+        value.filter(|_| fields.errors.is_empty()).ok_or(fields.errors)
+    }
+
+    /// Like [`Self::check`], for a message from the log, a snapshot or another node. It only checks what the types of
+    /// the model require, because a version with higher limits may have accepted the message.
+    pub(crate) fn check_stored<T>(read: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
+        Self::check(|fields| {
+            fields.stored = true;
+            read(fields)
+        })
+    }
+
+    /// Returns whether the limits for requests of clients apply.
+    pub(crate) fn enforces_limits(&self) -> bool {
+        !self.stored
+    }
+
+    /// Records the violation that `problem` finds, if the limits for requests of clients apply.
+    pub(crate) fn limit<P: fmt::Display>(
+        &mut self,
+        path: &Path<'_>,
+        problem: impl FnOnce() -> Option<P>,
+    ) -> Option<()> {
+        match self.enforces_limits().then(problem).flatten() {
+            None => Some(()),
+            Some(problem) => self.reject(path, problem),
         }
     }
 
@@ -221,19 +246,15 @@ impl Fields {
 
     /// Checks the length of a list.
     pub(crate) fn at_most(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {
-        if count <= limit {
-            Some(())
-        } else {
-            self.reject(path, format_args!("has {count} elements; at most {limit} are allowed"))
-        }
+        self.limit(path, || {
+            (count > limit).then(|| format!("has {count} elements; at most {limit} are allowed"))
+        })
     }
 
     /// Checks free text. It must not contain control characters, but may be empty.
     pub(crate) fn text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
-        match text_problem(&text, max_bytes) {
-            None => Some(text),
-            Some(problem) => self.reject(path, problem),
-        }
+        self.limit(path, || text_problem(&text, max_bytes))?;
+        Some(text)
     }
 
     /// Checks free text that must not be empty.
@@ -247,14 +268,12 @@ impl Fields {
 
     /// Checks an IPv4 address, IPv6 address or host name.
     pub(crate) fn address(&mut self, path: &Path<'_>, text: String) -> Option<String> {
-        match address_problem(&text) {
-            None => Some(text),
-            Some(problem) => self.reject(path, problem),
-        }
+        self.limit(path, || address_problem(&text))?;
+        Some(text)
     }
 }
 
-fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
+pub(super) fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
     if text.len() > max_bytes {
         return Some(format!("is {} bytes long; at most {max_bytes} are allowed", text.len()));
     }

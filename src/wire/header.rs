@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message as _;
 
-use super::{time::duration_to_proto, v1, writer::header_bytes};
+use super::{time::duration_to_proto, v1};
 use crate::model::{ClusterId, NodeName, Revision, Term};
 
 /// The header of a response.
@@ -32,18 +33,18 @@ impl Header<'_> {
     pub fn to_proto(&self) -> v1::Header {
         v1::Header {
             cluster_id: self.cluster_id.to_string(),
-            node: self.node.to_string(),
+            node: self.node.as_str().into(),
             term: self.term.as_i64(),
             revision: self.revision.as_i64(),
             stale: self.stale,
             age: self.age.map(duration_to_proto),
-            leader: self.leader.as_ref().map(NodeName::to_string).unwrap_or_default(),
+            leader: self.leader.as_ref().map_or("", NodeName::as_str).into(),
         }
     }
 
     /// Encodes the header, for frequent responses that contain it as bytes.
     #[must_use]
     pub fn encoded(&self) -> Bytes {
-        header_bytes(self)
+        self.to_proto().encode_to_vec().into()
     }
 }

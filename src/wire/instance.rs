@@ -1,27 +1,20 @@
 //! Instance records: `roster.v1.Instance`.
-//!
-//! An instance in a client's request must respect all limits ([`spec_from_proto`]). A record from the log, a snapshot
-//! or another node was checked when it was accepted, possibly by a node with higher limits. Rejecting it would stop
-//! this node, so [`instance_from_proto`] only checks what the types of the model require.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::OnceLock,
-};
+use std::{collections::BTreeMap, sync::OnceLock};
 
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::{
-    DecodeError, FieldErrors,
-    field::{Fields, Path},
+    DecodeError,
+    field::{Fields, Path, text_problem},
+    record_bytes::{change_bytes, put_bytes, record_in_put},
     time::timestamp_from_proto,
     v1,
-    writer::{change_bytes, put_bytes, record_in_put, removal_bytes, spec_bytes},
 };
 use crate::model::{
-    Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Metadata, Namespace, Port,
-    Revision, ServiceName, Status, Tags,
+    Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Namespace, Port, Revision,
+    ServiceName, Status,
     limits::{
         LABEL_MAX_BYTES, METADATA_KEY_MAX_BYTES, METADATA_MAX, METADATA_VALUE_MAX_BYTES, PORT_NAME_MAX_BYTES,
         PORTS_MAX, RECORD_MAX_BYTES, TAG_MAX_BYTES, TAGS_MAX, WEIGHT_DEFAULT, WEIGHT_MAX,
@@ -51,23 +44,13 @@ pub fn status_to_proto(status: Status) -> v1::instance::Status {
 }
 
 /// Reads a status in the way that clients must: an unknown one means `DOWN`.
-#[must_use]
-pub fn status_from_proto(status: i32) -> Status {
+fn status_from_proto(status: i32) -> Status {
     match v1::instance::Status::try_from(status) {
         Ok(v1::instance::Status::Starting) => Status::Starting,
         Ok(v1::instance::Status::Unspecified | v1::instance::Status::Up) => Status::Up,
         Ok(v1::instance::Status::Draining) => Status::Draining,
         Ok(v1::instance::Status::Down) | Err(_) => Status::Down,
     }
-}
-
-/// Converts the owner's fields to a message. Requests and the log are encoded without one, by [`super::writer`].
-///
-/// # Panics
-/// Never: encoded fields can always be decoded.
-#[must_use]
-pub fn spec_to_proto(spec: &InstanceSpec) -> v1::Instance {
-    v1::Instance::decode(spec_bytes(spec)).expect("encoded fields can be decoded")
 }
 
 /// Converts a complete record to a message.
@@ -100,7 +83,14 @@ pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
 /// Returns an encoded change that removes a record.
 #[must_use]
 pub fn encoded_removal(key: &InstanceKey, reason: v1::change::Reason, revision: Revision) -> Bytes {
-    removal_bytes(key, reason, revision)
+    let change = v1::Change {
+        kind: v1::change::Kind::Remove.into(),
+        instance: None,
+        removed: Some(key_to_proto(key)),
+        reason: reason.into(),
+        revision: revision.as_i64(),
+    };
+    change.encode_to_vec().into()
 }
 
 /// Returns an encoded record. Its bytes are a part of those that [`encoded_put`] returns.
@@ -115,16 +105,6 @@ pub(crate) fn encoded_uncached(instance: &Instance) -> Bytes {
         Some(put) => record_in_put(put),
         None => record_in_put(&put_bytes(instance)),
     }
-}
-
-/// Reads an instance from a request and checks all limits. The output-only fields are ignored.
-///
-/// `path` is the path of the instance in the request. An empty id is invalid, so [`super::request`] fills it in first.
-///
-/// # Errors
-/// Lists all violations.
-pub fn spec_from_proto(instance: v1::Instance, path: &Path<'_>) -> Result<InstanceSpec, FieldErrors> {
-    Fields::check(|fields| fields.spec(path, instance, Bounds::Limits))
 }
 
 /// Decodes a record and keeps the bytes, so that it needn't be encoded again.
@@ -144,16 +124,7 @@ pub fn instance_from_bytes(bytes: &Bytes) -> Result<Instance, DecodeError> {
 /// # Errors
 /// The model can't represent a value.
 pub fn instance_from_proto(instance: v1::Instance) -> Result<Instance, DecodeError> {
-    Ok(Fields::check(|fields| fields.instance(&Path::Root, instance))?)
-}
-
-/// The rules that a record must satisfy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bounds {
-    /// All limits, for records from clients.
-    Limits,
-    /// Only those of the model's types, for records that were checked when they were accepted.
-    Types,
+    Ok(Fields::check_stored(|fields| fields.instance(&Path::Root, instance))?)
 }
 
 impl Fields {
@@ -194,18 +165,11 @@ impl Fields {
         }
     }
 
-    /// Checks tags, and removes duplicates.
-    pub(crate) fn tags(&mut self, path: &Path<'_>, tags: Vec<String>) -> Option<BTreeSet<String>> {
+    /// Checks tags, and collects them into a set.
+    pub(crate) fn tags<T: FromIterator<String>>(&mut self, path: &Path<'_>, tags: Vec<String>) -> Option<T> {
         self.at_most(path, tags.len(), TAGS_MAX)?;
-        let mut valid = true;
-        let mut set = BTreeSet::new();
-        for (index, tag) in tags.into_iter().enumerate() {
-            match self.non_empty_text(&path.item(index), tag, TAG_MAX_BYTES) {
-                Some(tag) => drop(set.insert(tag)),
-                None => valid = false,
-            }
-        }
-        valid.then_some(set)
+        let check = |(index, tag)| self.non_empty_text(&path.item(index), tag, TAG_MAX_BYTES);
+        Some(tags.into_iter().enumerate().filter_map(check).collect())
     }
 
     /// Checks metadata.
@@ -215,29 +179,20 @@ impl Fields {
         metadata: BTreeMap<String, String>,
     ) -> Option<BTreeMap<String, String>> {
         self.at_most(path, metadata.len(), METADATA_MAX)?;
-        let mut valid = true;
-        let mut map = BTreeMap::new();
-        for (key, value) in metadata {
-            let value = self.text(&path.entry(&key), value, METADATA_VALUE_MAX_BYTES);
-            let key = self.metadata_key(path, key);
-            match (key, value) {
-                (Some(key), Some(value)) => drop(map.insert(key, value)),
-                _ => valid = false,
-            }
+        for (key, value) in &metadata {
+            self.limit(&path.entry(key), || text_problem(value, METADATA_VALUE_MAX_BYTES));
+            self.check_metadata_key(path, key);
         }
-        valid.then_some(map)
+        Some(metadata)
     }
 
     /// Checks a metadata key. `path` is the path of the map or list that contains it.
-    pub(crate) fn metadata_key(&mut self, path: &Path<'_>, key: String) -> Option<String> {
-        match metadata_key_problem(&key) {
-            None => Some(key),
-            Some(problem) => self.reject(&path.entry(&key), problem),
-        }
+    pub(crate) fn check_metadata_key(&mut self, path: &Path<'_>, key: &str) {
+        self.limit(&path.entry(key), || metadata_key_problem(key));
     }
 
     /// Reads the owner's fields of a record.
-    pub(crate) fn spec(&mut self, path: &Path<'_>, sent: v1::Instance, bounds: Bounds) -> Option<InstanceSpec> {
+    pub(crate) fn spec(&mut self, path: &Path<'_>, sent: v1::Instance) -> Option<InstanceSpec> {
         let v1::Instance {
             key,
             address,
@@ -258,35 +213,15 @@ impl Fields {
             registered_at: _,
             updated_at: _,
         } = sent;
-        let limited = bounds == Bounds::Limits;
         let key = self.key(&path.field("key"), key);
-        let address = if limited {
-            self.address(&path.field("address"), address)
-        } else {
-            Some(address)
-        };
-        let ports = self.ports(&path.field("ports"), ports, bounds);
+        let address = self.address(&path.field("address"), address);
+        let ports = self.ports(&path.field("ports"), ports);
         let weight = self.weight(&path.field("weight"), weight.unwrap_or(WEIGHT_DEFAULT));
-        let label = |fields: &mut Self, name, text| {
-            if limited {
-                fields.text(&path.field(name), text, LABEL_MAX_BYTES)
-            } else {
-                Some(text)
-            }
-        };
-        let region = label(self, "region", region);
-        let zone = label(self, "zone", zone);
-        let version = label(self, "version", version);
-        let tags = if limited {
-            self.tags(&path.field("tags"), tags).map(Tags::from)
-        } else {
-            Some(tags.into_iter().collect())
-        };
-        let metadata = if limited {
-            self.metadata(&path.field("metadata"), metadata).map(Metadata::from)
-        } else {
-            Some(metadata.into())
-        };
+        let region = self.text(&path.field("region"), region, LABEL_MAX_BYTES);
+        let zone = self.text(&path.field("zone"), zone, LABEL_MAX_BYTES);
+        let version = self.text(&path.field("version"), version, LABEL_MAX_BYTES);
+        let tags = self.tags(&path.field("tags"), tags);
+        let metadata = self.metadata(&path.field("metadata"), metadata);
         let status = self.status(&path.field("status"), status);
         let incarnation = self.number(&path.field("incarnation"), incarnation);
         let spec = InstanceSpec {
@@ -298,33 +233,28 @@ impl Fields {
             zone: zone?.into(),
             version: version?.into(),
             tags: tags?,
-            metadata: metadata?,
+            metadata: metadata?.into(),
             status: status?.unwrap_or_default(),
             incarnation: Incarnation(incarnation?),
         };
-        let size = spec.encoded_bytes();
-        if limited && size > RECORD_MAX_BYTES {
-            return self.reject(
-                path,
-                format_args!("is {size} bytes long; at most {RECORD_MAX_BYTES} are allowed"),
-            );
-        }
+        self.limit(path, || {
+            let size = spec.encoded_bytes();
+            (size > RECORD_MAX_BYTES).then(|| format!("is {size} bytes long; at most {RECORD_MAX_BYTES} are allowed"))
+        })?;
         Some(spec)
     }
 
-    fn ports(&mut self, path: &Path<'_>, ports: Vec<v1::Port>, bounds: Bounds) -> Option<Vec<Port>> {
-        if bounds == Bounds::Limits {
-            self.at_most(path, ports.len(), PORTS_MAX)?;
-        }
+    fn ports(&mut self, path: &Path<'_>, ports: Vec<v1::Port>) -> Option<Vec<Port>> {
+        self.at_most(path, ports.len(), PORTS_MAX)?;
         let mut read = Vec::with_capacity(ports.len());
         let count = ports.len();
         for (index, port) in ports.into_iter().enumerate() {
-            read.extend(self.port(&path.item(index), port, bounds));
+            read.extend(self.port(&path.item(index), port));
         }
         (read.len() == count).then_some(read)
     }
 
-    fn port(&mut self, path: &Path<'_>, port: v1::Port, bounds: Bounds) -> Option<Port> {
+    fn port(&mut self, path: &Path<'_>, port: v1::Port) -> Option<Port> {
         let v1::Port {
             name,
             number,
@@ -338,14 +268,6 @@ impl Fields {
                 format_args!("must be from 1 to 65535, got {number}"),
             ),
         };
-        if bounds == Bounds::Types {
-            return Some(Port {
-                name: name.into(),
-                number: number?,
-                protocol: protocol.into(),
-                address: address.into(),
-            });
-        }
         let name = self.text(&path.field("name"), name, PORT_NAME_MAX_BYTES);
         let protocol = self.text(&path.field("protocol"), protocol, PORT_NAME_MAX_BYTES);
         let address = if address.is_empty() {
@@ -378,7 +300,7 @@ impl Fields {
         };
         let registered_at_ms = instant(self, "registered_at", sent.registered_at);
         let updated_at_ms = instant(self, "updated_at", sent.updated_at);
-        let spec = self.spec(path, sent, Bounds::Types);
+        let spec = self.spec(path, sent);
         let lease = match (lease_id?, ttl?) {
             (0, None) => None,
             (id, Some(ttl)) if id > 0 => Some((LeaseId(id), ttl)),
@@ -408,52 +330,5 @@ fn metadata_key_problem(key: &str) -> Option<String> {
         Some("has a control character in its key".into())
     } else {
         None
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::{Incarnation, InstanceId, Metadata, Namespace, ServiceName, Tags, Text};
-
-    #[test]
-    fn encoded_bytes_matches_encoded_length() {
-        let key = InstanceKey::new(
-            Namespace::default(),
-            ServiceName::parse("api").unwrap(),
-            InstanceId::parse("a").unwrap(),
-        );
-        let small = InstanceSpec {
-            key,
-            address: Text::new(),
-            ports: Box::default(),
-            weight: 0,
-            region: Text::new(),
-            zone: Text::new(),
-            version: Text::new(),
-            tags: Tags::new(),
-            metadata: Metadata::new(),
-            status: Status::Up,
-            incarnation: Incarnation(0),
-        };
-        let port = |number| Port {
-            name: "http".into(),
-            number,
-            protocol: Text::new(),
-            address: "::1".into(),
-        };
-        let large = InstanceSpec {
-            address: "10.0.0.1".into(),
-            ports: [port(1), port(65_535)].into(),
-            weight: 65_535,
-            version: "x".repeat(300).into(),
-            tags: (0..20).map(|n| format!("tag-{n}")).collect(),
-            metadata: (0..20).map(|n| (format!("k{n}"), "v".repeat(n * 40))).collect(),
-            incarnation: Incarnation(1 << 40),
-            ..small.clone()
-        };
-        for spec in [small, large] {
-            assert_eq!(spec.encoded_bytes(), prost::Message::encoded_len(&spec_to_proto(&spec)));
-        }
     }
 }

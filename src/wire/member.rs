@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use prost::Message as _;
 
 use super::{
     FieldErrors,
     field::{Fields, Path},
     internal, v1,
-    writer::position_bytes,
 };
 use crate::model::{ClusterId, Member, NodeId, NodeName, Position, Revision, limits::INITIAL_MEMBERS_MAX};
 
@@ -86,15 +86,7 @@ pub fn position_to_proto(position: Position) -> v1::Position {
 /// Encodes a position, for frequent responses that contain it as bytes.
 #[must_use]
 pub fn encoded_position(position: Position) -> Bytes {
-    position_bytes(position)
-}
-
-/// Reads a position.
-///
-/// # Errors
-/// The cluster id is malformed, or the revision is negative.
-pub fn position_from_proto(position: &v1::Position, path: &Path<'_>) -> Result<Position, FieldErrors> {
-    Fields::check(|fields| fields.position(path, position))
+    position_to_proto(position).encode_to_vec().into()
 }
 
 impl Fields {

@@ -15,7 +15,7 @@
 //! | [`page_token`] | positions in a list to and from opaque text |
 //! | [`log`], [`snapshot`], [`reply`], [`deltas`] | log records, snapshots and messages between nodes |
 //! | [`settings`] | replicated settings |
-//! | `writer` | records and commands to bytes, without an intermediate message |
+//! | `record_bytes` | records to bytes, without an intermediate message |
 
 pub mod codec;
 pub mod decode;
@@ -27,6 +27,7 @@ pub mod lease;
 pub mod log;
 pub mod member;
 pub mod page_token;
+mod record_bytes;
 mod remembered_request;
 pub mod reply;
 pub mod request;
@@ -34,7 +35,6 @@ pub mod selector;
 pub mod settings;
 pub mod snapshot;
 pub mod time;
-mod writer;
 
 pub use decode::{DecodeError, decode_known};
 pub use error::{ApiError, Reason, WriteOutcome};
@@ -71,7 +71,8 @@ mod generated {
 /// - the contents, the encoding or the order of log records and snapshot items, or of messages between peers other than
 ///   Hello;
 /// - a rule or a constant that [`Registry::apply`](crate::registry::Registry::apply) uses, such as the default
-///   settings.
+///   settings;
+/// - the default of a field in a write, such as the TTL, because the log contains requests as they were sent.
 ///
 /// Write and apply the new format only once [`State::format`](crate::registry::State::format) has reached it. Until
 /// then, reject calls that need it with [`Reason::FormatNotActive`]. ADR 16 has the reasons.

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::{
     DecodeError,
+    decode::unset,
     field::{Fields, Path},
     instance::{instance_from_proto, instance_to_proto},
     internal::{self, request_item::Outcome as Proto},
-    log::{request_id_to_proto, unset},
     reply::{registered_from_proto, registered_to_proto, reply_from_proto, reply_to_proto},
 };
 use crate::{
@@ -56,7 +58,7 @@ pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::Re
         )),
     };
     internal::RequestItem {
-        request_id: request_id_to_proto(Some(*id)),
+        request_id: Bytes::copy_from_slice(&id.0),
         checksum: *checksum,
         applied_ns: applied_at.0,
         outcome: Some(outcome),

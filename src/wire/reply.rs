@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::{
     DecodeError,
+    decode::unset,
     field::{Fields, Path},
     instance::{encoded, instance_from_bytes, key_to_proto},
     internal::{self, invalid_field::Problem},
-    log::unset,
     settings::settings_to_proto,
     v1,
 };
@@ -102,7 +102,8 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
         Proto::Revoked(internal::Revoked { existed, removed }) => Ok(Outcome::Revoked { existed, removed }),
         Proto::Format(format) => Ok(Outcome::FormatSet { format }),
         Proto::Settings(settings) => {
-            let settings = Fields::check(|fields| fields.settings_change(&Path::Root.field("settings"), settings))?;
+            let settings =
+                Fields::check_stored(|fields| Some(fields.settings_change(&Path::Root.field("settings"), settings)))?;
             // All settings are set, so the defaults have no effect.
             Ok(Outcome::SettingsChanged(settings.applied_to(&Settings::default())))
         }

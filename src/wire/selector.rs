@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use super::{
-    FieldErrors,
     field::{Fields, Path, quote},
     v1,
 };
@@ -67,14 +66,6 @@ fn match_to_proto(condition: &Match) -> v1::Match {
         op: op.into(),
         values,
     }
-}
-
-/// Reads a selector.
-///
-/// # Errors
-/// Lists all violations.
-pub fn selector_from_proto(selector: v1::Selector, path: &Path<'_>) -> Result<Selector, FieldErrors> {
-    Fields::check(|fields| fields.selector(path, Some(selector)))
 }
 
 impl Fields {

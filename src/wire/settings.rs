@@ -1,16 +1,17 @@
-//! Replicated settings: `roster.v1.Settings`, which the API and the log use.
+//! The replicated settings and the format in use.
+
+use std::ops::RangeInclusive;
 
 use super::{
-    FieldErrors,
     field::{Fields, Path},
-    v1,
+    internal, v1,
 };
 use crate::{
     model::limits::{
         FENCES_MAX_RANGE, INSTANCES_MAX_RANGE, INSTANCES_PER_LEASE_MAX_RANGE, LEASES_MAX_RANGE,
         REMEMBERED_REQUESTS_MAX_RANGE,
     },
-    registry::{Settings, SettingsChange},
+    registry::{Format, Settings, SettingsChange},
 };
 
 /// Converts settings to a message with all fields set.
@@ -24,83 +25,36 @@ pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
         format_max,
         max_remembered_requests,
     } = *settings;
-    change_to_proto(&SettingsChange {
-        max_instances: Some(max_instances),
-        max_leases: Some(max_leases),
-        max_instances_per_lease: Some(max_instances_per_lease),
-        max_fences: Some(max_fences),
-        format_max: Some(format_max),
-        max_remembered_requests: Some(max_remembered_requests),
-    })
-}
-
-/// Converts a change of settings to a message.
-pub(super) fn change_to_proto(change: &SettingsChange) -> v1::Settings {
-    let SettingsChange {
-        max_instances,
-        max_leases,
-        max_instances_per_lease,
-        max_fences,
-        format_max,
-        max_remembered_requests,
-    } = *change;
-    let signed = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+    let signed = |limit: u64| Some(i64::try_from(limit).unwrap_or(i64::MAX));
     v1::Settings {
         max_instances: signed(max_instances),
         max_leases: signed(max_leases),
         max_instances_per_lease: signed(max_instances_per_lease),
         max_fences: signed(max_fences),
-        format_max,
+        format_max: Some(format_max),
         max_remembered_requests: signed(max_remembered_requests),
     }
 }
 
-/// Checks the limits in a client's ChangeSettings. Entries in the log aren't checked, because other versions can have
-/// other ranges.
-///
-/// # Errors
-/// Lists all limits that are out of range.
-pub fn check_ranges(settings: &v1::Settings) -> Result<(), FieldErrors> {
-    let v1::Settings {
-        max_instances,
-        max_leases,
-        max_instances_per_lease,
-        max_fences,
-        format_max: _,
-        max_remembered_requests,
-    } = *settings;
-    let limits = [
-        ("max_instances", max_instances, INSTANCES_MAX_RANGE),
-        ("max_leases", max_leases, LEASES_MAX_RANGE),
-        (
-            "max_instances_per_lease",
-            max_instances_per_lease,
-            INSTANCES_PER_LEASE_MAX_RANGE,
-        ),
-        ("max_fences", max_fences, FENCES_MAX_RANGE),
-        (
-            "max_remembered_requests",
-            max_remembered_requests,
-            REMEMBERED_REQUESTS_MAX_RANGE,
-        ),
-    ];
-    Fields::check(|fields| {
-        let path = Path::Root.field("settings");
-        for (name, limit, range) in limits {
-            if let Some(limit) = limit
-                && !range.contains(&limit)
-            {
-                let problem = format!("must be {} to {}, got {limit}", range.start(), range.end());
-                fields.reject::<()>(&path.field(name), problem);
-            }
-        }
-        Some(())
-    })
+pub(super) fn format_to_proto(format: &Format) -> internal::SetFormat {
+    let Format { number, version } = format;
+    internal::SetFormat {
+        format: *number,
+        version: version.clone(),
+    }
+}
+
+pub(super) fn format_from_proto(format: internal::SetFormat) -> Format {
+    let internal::SetFormat { format, version } = format;
+    Format {
+        number: format,
+        version,
+    }
 }
 
 impl Fields {
     /// Reads a change of settings.
-    pub(super) fn settings_change(&mut self, path: &Path<'_>, sent: v1::Settings) -> Option<SettingsChange> {
+    pub(super) fn settings_change(&mut self, path: &Path<'_>, sent: v1::Settings) -> SettingsChange {
         let v1::Settings {
             max_instances,
             max_leases,
@@ -109,23 +63,30 @@ impl Fields {
             format_max,
             max_remembered_requests,
         } = sent;
-        let mut limit = |field: &str, value| match value {
-            Some(0) => self.reject(&path.field(field), "must be 1 or more"),
-            value => self.optional_number(&path.field(field), value),
+        let mut limit = |field: &str, value: Option<i64>, range: RangeInclusive<i64>| {
+            let (value, range) = (value?, if self.enforces_limits() { range } else { 1..=i64::MAX });
+            if range.contains(&value) {
+                return Some(value.unsigned_abs());
+            }
+            let problem = format!("must be {} to {}, got {value}", range.start(), range.end());
+            self.reject(&path.field(field), problem)
         };
-        let max_instances = limit("max_instances", max_instances);
-        let max_leases = limit("max_leases", max_leases);
-        let max_instances_per_lease = limit("max_instances_per_lease", max_instances_per_lease);
-        let max_fences = limit("max_fences", max_fences);
-        let max_remembered_requests = limit("max_remembered_requests", max_remembered_requests);
-        Some(SettingsChange {
-            max_instances: max_instances?,
-            max_leases: max_leases?,
-            max_instances_per_lease: max_instances_per_lease?,
-            max_fences: max_fences?,
+        SettingsChange {
+            max_instances: limit("max_instances", max_instances, INSTANCES_MAX_RANGE),
+            max_leases: limit("max_leases", max_leases, LEASES_MAX_RANGE),
+            max_instances_per_lease: limit(
+                "max_instances_per_lease",
+                max_instances_per_lease,
+                INSTANCES_PER_LEASE_MAX_RANGE,
+            ),
+            max_fences: limit("max_fences", max_fences, FENCES_MAX_RANGE),
             format_max,
-            max_remembered_requests: max_remembered_requests?,
-        })
+            max_remembered_requests: limit(
+                "max_remembered_requests",
+                max_remembered_requests,
+                REMEMBERED_REQUESTS_MAX_RANGE,
+            ),
+        }
     }
 }
 
@@ -136,8 +97,10 @@ mod tests {
     #[test]
     fn limits_out_of_range_are_rejected() {
         let settings = settings_to_proto(&Settings::default());
-        assert_eq!(check_ranges(&settings), Ok(()));
-        let errors = check_ranges(&v1::Settings {
+        let check =
+            |settings| Fields::check(|fields| Some(fields.settings_change(&Path::Root.field("settings"), settings)));
+        check(settings).unwrap();
+        let errors = check(v1::Settings {
             max_leases: Some(i64::MAX),
             max_remembered_requests: Some(1),
             ..settings

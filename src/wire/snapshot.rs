@@ -19,12 +19,14 @@ use prost::{
 };
 
 use super::{
-    DecodeError, decode_known,
+    DecodeError,
+    decode::unset,
+    decode_known,
     field::{Fields, Path},
     instance::{encoded_uncached, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
-    log::{format_from_proto, format_to_proto, unset},
     remembered_request::{request_item_from_proto, request_item_to_proto},
+    settings::{format_from_proto, format_to_proto},
 };
 use crate::{
     model::{Incarnation, LeaseId, LeaseTime, Revision, Ttl},

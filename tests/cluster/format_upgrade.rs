@@ -3,28 +3,32 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use roster::{
-    model::LogIndex,
+    model::{LeaseTime, LogIndex},
     node::Node,
     raft::StartError,
-    registry::{Command, Entry, Format, SettingsChange},
-    wire::FORMAT,
+    registry::Format,
+    wire::{
+        FORMAT,
+        log::Proposal,
+        request::{Write, WriteRequest},
+        v1,
+    },
 };
 
-use crate::harness::{Cluster, TIMEOUT, eventually};
+use crate::{
+    harness::{Cluster, TIMEOUT, eventually},
+    writes::checked,
+};
 
 const NEWER: u32 = FORMAT + 1;
 const FORMAT_DELAY: Duration = Duration::from_millis(300);
 
-/// Returns an entry with one command.
-fn entry(command: Command) -> Entry {
-    Entry {
-        requests: vec![command.into()],
-        ..Entry::default()
-    }
+fn entry(write: Write) -> Proposal {
+    Proposal::new(LeaseTime(0), 0, vec![], vec![write])
 }
 
-fn set_format() -> Entry {
-    entry(Command::SetFormat(Format {
+fn set_format() -> Proposal {
+    entry(Write::set_format(Format {
         number: NEWER,
         version: "9.8.7".into(),
     }))
@@ -157,11 +161,15 @@ fn in_use(cluster: &Cluster, at: usize) -> u32 {
     cluster.node(at).hub.view().state.format().number
 }
 
-fn format_max(format: u32) -> Entry {
-    entry(Command::ChangeSettings(SettingsChange {
+fn format_max(format: u32) -> Proposal {
+    let settings = Some(v1::Settings {
         format_max: Some(format),
-        ..SettingsChange::default()
-    }))
+        ..Default::default()
+    });
+    entry(checked(WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
+        settings,
+        ..Default::default()
+    })))
 }
 
 #[tokio::test]

@@ -14,3 +14,4 @@ mod replication;
 #[allow(dead_code, reason = "the tests of `service` use the rest")]
 #[path = "../service/support.rs"]
 mod support;
+mod writes;

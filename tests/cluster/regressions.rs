@@ -18,7 +18,10 @@ use roster::{
     wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk},
 };
 
-use crate::harness::{Cluster, eventually, register_entry};
+use crate::{
+    harness::{Cluster, eventually},
+    writes::register_entry,
+};
 
 /// Starts three nodes that keep little log, so that a restarted node needs a snapshot.
 async fn cluster_with_short_log() -> Cluster {

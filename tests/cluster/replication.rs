@@ -18,7 +18,10 @@ use roster::{
     raft::{DiskSpace, ProposeError, ReadIndexError, Role},
 };
 
-use crate::harness::{Cluster, eventually, number_of, register_entry};
+use crate::{
+    harness::{Cluster, eventually, number_of},
+    writes::register_entry,
+};
 
 /// The number of greetings from a node that isn't running.
 const GREETINGS: usize = 21;

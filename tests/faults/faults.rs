@@ -17,6 +17,8 @@ mod processes;
 #[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod recorder;
 mod seeds;
+#[path = "../cluster/writes.rs"]
+mod writes;
 // This binary runs only the unit tests of the simulation. Whole simulations run in the binary `simulation`.
 #[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod description;

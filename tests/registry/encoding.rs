@@ -1,4 +1,5 @@
-//! Property tests of the encodings: every value survives encoding and decoding, and no input makes a decoder panic.
+//! Property tests of the encodings: every value survives encoding and decoding. `tests/fuzz` feeds invalid input to
+//! the decoders.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,21 +11,20 @@ use proptest::{collection, option, prelude::*, sample::select};
 use prost::Message as _;
 use roster::{
     model::{
-        ClusterId, Hold, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime,
-        LogIndex, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, Position, RequestId, Revision,
-        Scope, Selector, ServiceName, Status, Term, Ttl,
+        ClusterId, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime,
+        LogIndex, Match, MatchField, MatchOp, Member, Namespace, NodeId, NodeName, Port, RequestId, Revision, Scope,
+        Selector, ServiceName, Status, Ttl,
     },
     registry::{
-        BatchRegister, Command, CommandReply, Deregister, Entry, FieldProblem, FirstOutcome, Format, Outcome, Register,
-        RegisterEffect, Rejection, RememberedRequest, RenewalOutcome, Request, Settings, SettingsChange, SnapshotItem,
-        Update,
+        Command, CommandReply, FieldProblem, FirstOutcome, Format, Outcome, RegisterEffect, Rejection,
+        RememberedRequest, RenewalOutcome, Settings, SettingsChange, SnapshotItem,
     },
     wire::{
-        ApiError, DecodeError, Path, Reason, WriteOutcome, deltas,
-        header::Header,
-        instance, internal, log, member,
+        ApiError, DecodeError, Reason, WriteOutcome, instance, log, member,
         page_token::{After, PageToken},
-        raw, reply, request, selector, snapshot, v1,
+        raw, reply,
+        request::{self, Write, WriteRequest},
+        selector, snapshot, v1,
     },
 };
 
@@ -129,71 +129,6 @@ prop_compose! {
     }
 }
 
-fn hold() -> impl Strategy<Value = Hold> {
-    prop_oneof![
-        ttl().prop_map(|ttl| Hold::Own { ttl }),
-        lease_id().prop_map(|lease_id| Hold::Shared { lease_id }),
-        Just(Hold::Permanent),
-    ]
-}
-
-fn expected() -> impl Strategy<Value = Option<Revision>> {
-    option::of(number().prop_map(Revision))
-}
-
-prop_compose! {
-    fn update()(
-        key in key(),
-        status in option::of(status()),
-        weight in option::of(0..=65_535_u32),
-        version in option::of(text()),
-        (add_tags, remove_tags, remove_metadata) in (words(), words(), words()),
-        set_metadata in metadata(),
-        expected_mod_revision in expected(),
-        incarnation in number(),
-    ) -> Update {
-        let incarnation = Incarnation(incarnation);
-        Update {
-            key, status, weight, version, add_tags, remove_tags, set_metadata, remove_metadata, expected_mod_revision,
-            incarnation,
-        }
-    }
-}
-
-fn command() -> impl Strategy<Value = Command> {
-    let shared = prop_oneof![
-        lease_id().prop_map(|lease_id| Hold::Shared { lease_id }),
-        Just(Hold::Permanent)
-    ];
-    prop_oneof![
-        (spec(), hold(), expected()).prop_map(|(instance, hold, expected_mod_revision)| {
-            Command::Register(Register {
-                instance,
-                hold,
-                expected_mod_revision,
-            })
-        }),
-        (collection::vec(spec(), 0..4), shared)
-            .prop_map(|(instances, hold)| Command::BatchRegister(BatchRegister { instances, hold })),
-        update().prop_map(Command::Update),
-        (key(), expected(), number(), option::of(lease_id())).prop_map(
-            |(key, expected_mod_revision, incarnation, lease_id)| {
-                let incarnation = Incarnation(incarnation);
-                Command::Deregister(Deregister {
-                    key,
-                    expected_mod_revision,
-                    incarnation,
-                    lease_id,
-                })
-            }
-        ),
-        (option::of(lease_id()), ttl()).prop_map(|(lease_id, ttl)| Command::GrantLease { lease_id, ttl }),
-        lease_id().prop_map(|lease_id| Command::RevokeLease { lease_id }),
-        format().prop_map(Command::SetFormat),
-        settings_change().prop_map(Command::ChangeSettings),
-    ]
-}
-
 fn format() -> impl Strategy<Value = Format> {
     (any::<u32>(), text()).prop_map(|(number, version)| Format { number, version })
 }
@@ -218,39 +153,19 @@ fn settings() -> impl Strategy<Value = Settings> {
     settings_change().prop_map(|change| change.applied_to(&Settings::default()))
 }
 
-fn any_request() -> impl Strategy<Value = Request> {
-    let id = option::of(any::<[u8; 16]>().prop_map(RequestId));
-    (id, any::<u32>(), command()).prop_map(|(id, checksum, command)| Request { id, checksum, command })
-}
-
-fn entry() -> impl Strategy<Value = Entry> {
-    let renewals = collection::btree_set(lease_id(), 0..20);
-    (
-        any::<u64>(),
-        any::<u64>(),
-        renewals,
-        collection::vec(any_request(), 0..4),
-    )
-        .prop_map(|(stamp, wall_ms, renewals, requests)| Entry {
-            stamp: LeaseTime(stamp),
-            wall_ms,
-            renewals: renewals.into_iter().collect(),
-            requests,
-        })
-}
-
-fn payload() -> impl Strategy<Value = log::LogPayload> {
-    prop_oneof![
-        Just(log::LogPayload::Blank),
-        entry().prop_map(log::LogPayload::Entry),
-        collection::vec(any::<u64>(), 0..4).prop_map(|node_ids| {
-            let configs = vec![internal::VoterSet { node_ids }];
-            log::LogPayload::Membership(internal::Membership {
-                configs,
-                nodes: Vec::new(),
-            })
-        }),
-    ]
+/// Returns a Register of a record, and the owner's fields that it must result in.
+fn register() -> impl Strategy<Value = (Write, InstanceSpec)> {
+    (record(), text()).prop_map(|(record, request_id)| {
+        let request = WriteRequest::Register(v1::RegisterRequest {
+            instance: Some(instance::instance_to_proto(&record)),
+            request_id,
+            ..Default::default()
+        });
+        (
+            Write::new(request, || unreachable!("the instance has an id")).unwrap(),
+            record.spec.clone(),
+        )
+    })
 }
 
 fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
@@ -478,42 +393,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn log_records_round_trip(payload in payload(), term: u64, leader: u64, index: u64) {
-        let record = log::LogRecord { term: Term(term), leader_id: NodeId(leader), index: LogIndex(index), payload };
-        prop_assert_eq!(log::decode_record(&log::encode_record(&record)).unwrap(), record);
-    }
-
-    #[test]
-    fn requests_round_trip(request in any_request()) {
-        prop_assert_eq!(log::request_from_proto(log::request_to_proto(&request)).unwrap(), request);
-    }
-
-    /// Encoding a request directly results in the same bytes as encoding its message.
-    #[test]
-    fn direct_request_encoding_equals_message(request in any_request()) {
-        let bytes = log::request_to_bytes(&request);
-        prop_assert_eq!(&bytes, &log::request_to_proto(&request).encode_to_vec());
-        prop_assert_eq!(log::request_from_bytes(&bytes).unwrap(), request);
-    }
-
-    #[test]
-    fn direct_entry_encoding_equals_message(entry in entry(), term: u64, index: u64) {
-        let commands: Vec<_> = entry.requests.iter().map(log::request_to_bytes).collect();
-        let record = log::LogRecord {
-            term: Term(term),
-            leader_id: NodeId(0),
-            index: LogIndex(index),
-            payload: log::LogPayload::Entry(entry.clone()),
-        };
-        prop_assert_eq!(log::entry_record(Term(term), LogIndex(index), &entry, &commands), log::encode_record(&record));
+    fn entries_round_trip(
+        stamp: u64, wall_ms: u64, renewals in collection::btree_set(lease_id(), 0..20),
+        writes in collection::vec(register().prop_map(|(write, _)| write), 0..4),
+    ) {
+        let proposal = log::Proposal::new(LeaseTime(stamp), wall_ms, renewals.into_iter().collect(), writes);
+        prop_assert_eq!(log::entry_from_proto(proposal.message).unwrap(), proposal.entry);
     }
 
     /// A node that ignored the field would apply the entry differently from nodes that know it.
     #[test]
-    fn unknown_fields_are_rejected(request in any_request(), tag in 16..1_000_u32) {
-        let mut bytes = log::request_to_bytes(&request).to_vec();
+    fn unknown_fields_are_rejected((write, _) in register(), tag in 16..1_000_u32) {
+        let mut bytes = write.encoded.to_vec();
         prost::encoding::uint32::encode(tag, &1, &mut bytes);
-        prop_assert!(matches!(log::request_from_bytes(&bytes), Err(DecodeError::NewerVersion)));
+        prop_assert!(matches!(Write::decode(bytes.into()), Err(DecodeError::NewerVersion)));
     }
 
     #[test]
@@ -574,15 +467,14 @@ proptest! {
     }
 
     #[test]
-    fn instance_specs_round_trip(spec in spec()) {
-        let sent = instance::spec_to_proto(&spec);
-        prop_assert_eq!(instance::spec_from_proto(sent, &Path::Root).unwrap(), spec);
+    fn instance_specs_round_trip((write, spec) in register()) {
+        prop_assert!(matches!(write.request.command, Command::Register(register) if register.instance == spec));
     }
 
     #[test]
     fn selectors_round_trip(wanted in any_selector()) {
-        let sent = selector::selector_to_proto(&wanted);
-        prop_assert_eq!(selector::selector_from_proto(sent, &Path::Root).unwrap(), wanted);
+        let sent = v1::ListRequest { selector: Some(selector::selector_to_proto(&wanted)), ..Default::default() };
+        prop_assert_eq!(request::list(sent).unwrap().selector, wanted);
     }
 
     #[test]
@@ -693,106 +585,5 @@ proptest! {
         };
         let raw_response = raw::RenewResponse::decode(renewed.encode_to_vec().as_slice()).unwrap();
         prop_assert_eq!(raw_response.encode_to_vec(), renewed.encode_to_vec());
-    }
-
-    /// Headers and positions that are encoded directly have the same bytes as their messages.
-    #[test]
-    fn direct_header_encoding_equals_message(
-        node in name(), leader in option::of(name()), cluster in 1_u64.., term in number(), revision in number(),
-        stale: bool, age in option::of((0..u64::from(u32::MAX), 0..1_000_000_000_u32)),
-    ) {
-        let node = NodeName::parse(&node).expect("valid name");
-        let cluster_id = ClusterId::new(cluster).expect("nonzero id");
-        let (term, revision) = (Term(term), Revision(revision));
-        let header = Header {
-            cluster_id, node: &node, term, revision, stale,
-            age: age.map(|(seconds, nanos)| Duration::new(seconds, nanos)),
-            leader: leader.map(|leader| NodeName::parse(&leader).expect("valid name")),
-        };
-        prop_assert_eq!(header.encoded(), header.to_proto().encode_to_vec());
-        let position = Position { cluster_id, revision };
-        prop_assert_eq!(member::encoded_position(position), member::position_to_proto(position).encode_to_vec());
-    }
-}
-
-/// Passes the same bytes to every decoder.
-fn decode_all(bytes: &[u8]) {
-    let generated_id = || InstanceId::parse("x").expect("valid name");
-    fn read<M: prost::Message + Default, T>(bytes: &[u8], convert: impl FnOnce(M) -> T) {
-        if let Ok(message) = M::decode(bytes) {
-            let _any_answer = convert(message);
-        }
-    }
-    let _any_answer = log::decode_record(bytes);
-    read(bytes, log::entry_from_proto);
-    let _any_answer = log::request_from_bytes(bytes);
-    read(bytes, snapshot::item_from_proto);
-    read(bytes, reply::reply_from_proto);
-    read(bytes, |replies: internal::RenewalReplies| {
-        reply::renewals_from_proto(&replies)
-    });
-    read(bytes, |info| member::initial_members_from_proto(vec![info]));
-    read(bytes, |renewals: internal::ForwardRenewals| {
-        deltas::ids_from_deltas(&renewals.lease_id_deltas)
-    });
-    read(bytes, |request| request::register(request, generated_id));
-    read(bytes, |request| request::batch_register(request, generated_id));
-    read(bytes, request::update);
-    read(bytes, request::deregister);
-    read(bytes, request::get);
-    read(bytes, request::list);
-    read(bytes, |request| request::list_services(&request));
-    read(bytes, |request| request::list_namespaces(&request));
-    read(bytes, |request| request::watch(request, &Path::Root));
-    read(bytes, request::watch_many);
-    read(bytes, request::grant_lease);
-    read(bytes, request::revoke_lease);
-    read(bytes, |request| request::get_lease(&request));
-    read(bytes, |request| request::list_leases(&request));
-    read(bytes, request::renew);
-    read(bytes, |request| request::get_state_hash(&request));
-    read(bytes, request::get_settings);
-    read(bytes, request::change_settings);
-    read(bytes, |status| ApiError::from_proto(&status));
-    read(bytes, |position| {
-        member::position_from_proto(&position, &Path::Root).is_ok()
-    });
-    let status = tonic::Status::with_details(tonic::Code::Aborted, "", bytes.to_vec().into());
-    let _any_answer = ApiError::from_status(&status);
-    let _any_answer = PageToken::decode(&String::from_utf8_lossy(bytes));
-    for item in snapshot::ItemReader::new(bytes) {
-        let _any_answer = item;
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(512))]
-
-    #[test]
-    fn arbitrary_bytes_never_make_a_decoder_panic(bytes in collection::vec(any::<u8>(), 0..300)) {
-        decode_all(&bytes);
-    }
-
-    /// Damaged messages get further into a decoder than random bytes do.
-    #[test]
-    fn damaged_messages_never_make_a_decoder_panic(
-        entry in entry(),
-        reply in any_reply(),
-        item in snapshot_item(),
-        damage in collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
-    ) {
-        let messages = [
-            log::entry_to_proto(&entry).encode_to_vec(),
-            entry.requests.first().map(|request| log::request_to_proto(request).encode_to_vec()).unwrap_or_default(),
-            reply::reply_to_proto(LogIndex(1), &reply).encode_to_vec(),
-            snapshot::item_to_proto(&item).encode_length_delimited_to_vec(),
-        ];
-        for mut bytes in messages.into_iter().filter(|bytes| !bytes.is_empty()) {
-            for (at, byte) in &damage {
-                let at = at.index(bytes.len());
-                bytes[at] = *byte;
-            }
-            decode_all(&bytes);
-        }
     }
 }

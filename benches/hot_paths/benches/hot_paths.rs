@@ -10,20 +10,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use gungraun::{library_benchmark, library_benchmark_group, main};
 use prost::Message as _;
-use roster::{
-    cli::bench::sample,
-    model::{LeaseId, LeaseTime, LogIndex, NodeId, Selector, Term},
-    registry::{Applied, Entry, Registry, Request},
-    watch::{Hub, HubLimits, Start, Watch},
-    wire::{
-        deltas,
-        instance::encoded,
-        log::{LogPayload, LogRecord, decode_record, encode_record},
-        raw, request,
-        time::duration_to_proto,
-        v1::{self, register_request::Hold},
-    },
-};
+use roster::{cli::bench::sample, model::{LeaseId, LeaseTime, LogIndex, Selector}, registry::{Applied, Registry}, watch::{Hub, HubLimits, Start, Watch}, wire::{deltas, instance::encoded, raw, request::{self, Write, WriteRequest}, time::duration_to_proto, v1::{self, register_request::Hold}, log::{Proposal, entry_from_proto}, decode_known}};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -56,19 +43,14 @@ fn register_bytes(number: usize) -> Vec<u8> {
     .encode_to_vec()
 }
 
-fn decode_register(bytes: &[u8]) -> Request {
+fn decode_register(bytes: &[u8]) -> Write {
     let request = v1::RegisterRequest::decode(bytes).expect("it was encoded by `register_bytes`");
-    let register = request::register(request, || unreachable!("the instance has an id"));
+    let register = Write::new(WriteRequest::Register(request), || unreachable!("the instance has an id"));
     register.expect("the request is valid")
 }
 
-fn entry(renewals: Vec<LeaseId>, requests: Vec<Request>) -> Entry {
-    Entry {
-        stamp: LeaseTime::default(),
-        wall_ms: 1_700_000_000_000,
-        renewals,
-        requests,
-    }
+fn proposal(renewals: Vec<LeaseId>, writes: Vec<Write>) -> Proposal {
+    Proposal::new(LeaseTime::default(), 1_700_000_000_000, renewals, writes)
 }
 
 /// Returns a registry with this number of instances, each with its own lease.
@@ -80,24 +62,15 @@ fn filled(instances: usize) -> Registry {
             .iter()
             .map(|&number| decode_register(&register_bytes(number)))
             .collect();
-        registry.apply(&entry(Vec::new(), commands));
+        registry.apply(&proposal(Vec::new(), commands).entry);
     }
     registry
 }
 
 /// Passes an entry through the log: encodes it like the leader, decodes it like a follower, and applies it.
-fn through_the_log(registry: &mut Registry, entry: Entry) -> Applied {
-    let record = LogRecord {
-        term: Term(1),
-        leader_id: NodeId(1),
-        index: LogIndex(1),
-        payload: LogPayload::Entry(entry),
-    };
-    let bytes = encode_record(&record);
-    match decode_record(&bytes).map(|record| record.payload) {
-        Ok(LogPayload::Entry(entry)) => registry.apply(&entry),
-        other => unreachable!("an entry was encoded: {other:?}"),
-    }
+fn through_the_log(registry: &mut Registry, proposal: Proposal) -> Applied {
+    let bytes = Bytes::from(proposal.message.encode_to_vec());
+    registry.apply(&decode_known(bytes).and_then(entry_from_proto).expect("the entry is valid"))
 }
 
 fn to_register(instances: usize) -> (Registry, Vec<u8>) {
@@ -110,7 +83,7 @@ fn to_register(instances: usize) -> (Registry, Vec<u8>) {
 #[bench::at_10_thousand(args = (10_000), setup = to_register)]
 #[bench::at_100_thousand(args = (100_000), setup = to_register)]
 fn register((mut registry, request): (Registry, Vec<u8>)) -> (Registry, Bytes) {
-    let applied = through_the_log(&mut registry, entry(Vec::new(), vec![decode_register(&request)]));
+    let applied = through_the_log(&mut registry, proposal(Vec::new(), vec![decode_register(&request)]));
     let after = applied.changes.iter().find_map(|change| change.after.as_ref());
     let bytes = encoded(after.expect("the entry registers an instance"));
     (registry, black_box(bytes))
@@ -132,7 +105,7 @@ fn to_renew(instances: usize) -> (Registry, Vec<LeaseId>) {
 fn renew_100((mut registry, ids): (Registry, Vec<LeaseId>)) -> (Registry, Applied) {
     let sent = deltas::ids_to_deltas(&ids);
     let ids = deltas::ids_from_deltas(&sent).expect("the ids are in ascending order");
-    let applied = through_the_log(&mut registry, entry(ids, Vec::new()));
+    let applied = through_the_log(&mut registry, proposal(ids, Vec::new()));
     (registry, black_box(applied))
 }
 
@@ -208,7 +181,7 @@ fn to_deliver(watchers: usize) -> Watched {
         instance: Some(changed),
         ..Default::default()
     };
-    let applied = registry.apply(&entry(Vec::new(), vec![decode_register(&request.encode_to_vec())]));
+    let applied = registry.apply(&proposal(Vec::new(), vec![decode_register(&request.encode_to_vec())]).entry);
     assert_eq!(applied.changes.len(), 1);
     Watched {
         registry,

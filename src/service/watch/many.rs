@@ -15,8 +15,7 @@ use tonic::{Code, Status, Streaming};
 use super::{
     super::{
         call::{CALL_MAX, Freshness, ResponseSender, ResponseStream, header},
-        registry::bad_read,
-        status::{CallKind, detail, stream_error},
+        status::{CallKind, bad_read, detail, stream_error},
     },
     MESSAGES_WAITING_MAX,
     running_watch::{RunningWatch, WatchEnd},

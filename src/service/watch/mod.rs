@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::running_watch::{RunningWatch, WatchEnd};
-use super::{call::ResponseStream, registry::bad_read};
+use super::{call::ResponseStream, status::bad_read};
 use crate::{
     node::Node,
     wire::{Path, raw, request, v1},

@@ -1,9 +1,8 @@
-//! The requests GetStateHash, GetSettings and ChangeSettings.
+//! The requests GetStateHash and GetSettings.
 
-use super::{ReadOptions, writes::identified};
+use super::ReadOptions;
 use crate::{
     model::LogIndex,
-    registry::{Command, Request},
     wire::{
         FieldErrors,
         field::{Fields, Path},
@@ -29,19 +28,4 @@ pub fn get_state_hash(request: &v1::GetStateHashRequest) -> Result<Option<LogInd
 pub fn get_settings(request: v1::GetSettingsRequest) -> Result<ReadOptions, FieldErrors> {
     let v1::GetSettingsRequest { read } = request;
     Fields::check(|fields| fields.read_options(read))
-}
-
-/// Reads a ChangeSettings.
-///
-/// # Errors
-/// Lists all violations.
-pub fn change_settings(request: v1::ChangeSettingsRequest) -> Result<Request, FieldErrors> {
-    let v1::ChangeSettingsRequest { settings, request_id } = request;
-    Fields::check(|fields| {
-        let id = fields.client_request_id(request_id);
-        let path = Path::Root.field("settings");
-        let settings = fields.required(&path, settings)?;
-        let change = fields.settings_change(&path, settings);
-        Some(identified(id?, Command::ChangeSettings(change?)))
-    })
 }

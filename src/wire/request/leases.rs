@@ -1,12 +1,8 @@
-//! The requests GrantLease, RevokeLease, GetLease, ListLeases and Renew.
+//! The requests GetLease, ListLeases and Renew.
 
-use super::{
-    reads::{Page, ReadOptions},
-    writes::identified,
-};
+use super::reads::{Page, ReadOptions};
 use crate::{
     model::{LeaseId, limits::RENEWAL_IDS_MAX},
-    registry::{Command, Request},
     wire::{
         FieldErrors,
         field::{Fields, Path},
@@ -14,58 +10,6 @@ use crate::{
         v1,
     },
 };
-
-/// The greatest lease id that a caller can choose.
-pub const MAX_LEASE_ID: u64 = i64::MAX.unsigned_abs();
-
-/// Reads a GrantLease.
-///
-/// # Errors
-/// Lists all violations.
-pub fn grant_lease(request: v1::GrantLeaseRequest) -> Result<Request, FieldErrors> {
-    let v1::GrantLeaseRequest {
-        lease_id,
-        ttl,
-        request_id,
-    } = request;
-    Fields::check(|fields| {
-        let root = Path::Root;
-        let id = fields.client_request_id(request_id);
-        let path = root.field("lease_id");
-        let first = LeaseId::FIRST_CALLER_CHOSEN;
-        let lease_id = match fields.number(&path, lease_id) {
-            Some(0) => Some(None),
-            Some(id) if id >= first.0 => Some(Some(LeaseId(id))),
-            Some(_) => fields.reject(
-                &path,
-                format_args!("must be 0 (the server chooses an id) or at least {first} (2^62)"),
-            ),
-            None => None,
-        };
-        let path = root.field("ttl");
-        let ttl = fields.required(&path, ttl).and_then(|ttl| fields.ttl(&path, ttl));
-        Some(identified(
-            id?,
-            Command::GrantLease {
-                lease_id: lease_id?,
-                ttl: ttl?,
-            },
-        ))
-    })
-}
-
-/// Reads a RevokeLease.
-///
-/// # Errors
-/// Lists all violations.
-pub fn revoke_lease(request: v1::RevokeLeaseRequest) -> Result<Request, FieldErrors> {
-    let v1::RevokeLeaseRequest { lease_id, request_id } = request;
-    Fields::check(|fields| {
-        let id = fields.client_request_id(request_id);
-        let lease_id = fields.lease_id(&Path::Root.field("lease_id"), lease_id)?;
-        Some(identified(id?, Command::RevokeLease { lease_id }))
-    })
-}
 
 /// A request for a lease and a page of its instances.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,8 +9,8 @@ mod reads;
 mod watches;
 mod writes;
 
-pub use cluster::{change_settings, get_settings, get_state_hash};
-pub use leases::{GetLease, ListLeases, MAX_LEASE_ID, Renew, get_lease, grant_lease, list_leases, renew, revoke_lease};
+pub use cluster::{get_settings, get_state_hash};
+pub use leases::{GetLease, ListLeases, Renew, get_lease, list_leases, renew};
 pub use reads::{
     Consistency, Get, List, ListNamespaces, ListServices, Page, ReadOptions, get, list, list_namespaces, list_services,
 };
@@ -18,7 +18,7 @@ pub use watches::{
     MAX_AGE_DEFAULT, MAX_AGE_MIN, PROGRESS_DEFAULT, PROGRESS_MAX, PROGRESS_MIN, Watch, WatchMany, WatchStart, watch,
     watch_many,
 };
-pub use writes::{batch_register, deregister, register, update};
+pub use writes::{Write, WriteRequest};
 
 #[cfg(test)]
 mod tests;

@@ -5,12 +5,39 @@ use std::time::Duration;
 use super::*;
 use crate::{
     model::{Hold, InstanceId, LeaseId, RequestId, Revision, Status, Ttl, limits::RECORD_MAX_BYTES},
-    registry::Command,
+    registry::{Command, Request},
     wire::{FieldErrors, Path, v1},
 };
 
 fn generated_id() -> InstanceId {
     InstanceId::parse("made-up").unwrap()
+}
+
+fn write(message: WriteRequest) -> Result<Request, FieldErrors> {
+    write_with(message, generated_id)
+}
+
+/// Checks a write, and asserts that other nodes read the same one from the log.
+fn write_with(message: WriteRequest, random_id: impl FnMut() -> InstanceId) -> Result<Request, FieldErrors> {
+    let write = Write::new(message, random_id)?;
+    assert_eq!(Write::decode(write.encoded.clone()).unwrap(), write);
+    Ok(write.request)
+}
+
+fn register(request: v1::RegisterRequest, random_id: impl FnMut() -> InstanceId) -> Result<Request, FieldErrors> {
+    write_with(WriteRequest::Register(request), random_id)
+}
+
+/// Returns the ids of the instances.
+fn batch_register(request: v1::BatchRegisterRequest) -> Result<Vec<String>, FieldErrors> {
+    match write(WriteRequest::BatchRegister(request))?.command {
+        Command::BatchRegister(batch) => Ok(batch.instances.iter().map(|spec| spec.key.id.to_string()).collect()),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn update(request: v1::UpdateRequest) -> Result<Request, FieldErrors> {
+    write(WriteRequest::Update(request))
 }
 
 fn instance() -> v1::Instance {
@@ -253,21 +280,18 @@ fn batch_size_and_unique_keys_are_checked() {
         hold: Some(v1::batch_register_request::Hold::Permanent(true)),
         request_id: String::new(),
     };
-    let (_, ids) = batch_register(batch(1_000), generated_id).unwrap();
+    let ids = batch_register(batch(1_000)).unwrap();
     assert_eq!((ids.len(), ids[999].as_str()), (1_000, "i-999"));
-    assert_eq!(paths(batch_register(batch(1_001), generated_id)), ["instances"]);
-    assert_eq!(paths(batch_register(batch(0), generated_id)), ["instances"]);
+    assert_eq!(paths(batch_register(batch(1_001))), ["instances"]);
+    assert_eq!(paths(batch_register(batch(0))), ["instances"]);
     let mut twice = batch(3);
     twice.instances[2] = twice.instances[0].clone();
-    assert_eq!(paths(batch_register(twice, generated_id)), ["instances[2].key"]);
+    assert_eq!(paths(batch_register(twice)), ["instances[2].key"]);
     let unheld = v1::BatchRegisterRequest { hold: None, ..batch(1) };
-    assert_eq!(paths(batch_register(unheld, generated_id)), ["hold"]);
+    assert_eq!(paths(batch_register(unheld)), ["hold"]);
     let mut bad = batch(2);
     bad.instances[1].ports[2].number = 0;
-    assert_eq!(
-        paths(batch_register(bad, generated_id)),
-        ["instances[1].ports[2].number"]
-    );
+    assert_eq!(paths(batch_register(bad)), ["instances[1].ports[2].number"]);
 }
 
 #[test]
@@ -469,11 +493,11 @@ fn page_size_and_token_are_checked() {
 #[test]
 fn lease_ids_and_ttls_are_checked() {
     let grant = |lease_id, ttl| {
-        grant_lease(v1::GrantLeaseRequest {
+        write(WriteRequest::GrantLease(v1::GrantLeaseRequest {
             lease_id,
             ttl,
             ..Default::default()
-        })
+        }))
         .map(|request| request.command)
     };
     let ttl = Ttl::from_ms(5_000).unwrap();
@@ -489,7 +513,10 @@ fn lease_ids_and_ttls_are_checked() {
     assert_eq!(paths(grant(1, None)), ["lease_id", "ttl"]);
     assert_eq!(paths(grant(own.as_i64() - 1, span(0, 0))), ["lease_id", "ttl"]);
     assert_eq!(paths(grant(-1, span(86_401, 0))), ["lease_id", "ttl"]);
-    assert_eq!(paths(revoke_lease(v1::RevokeLeaseRequest::default())), ["lease_id"]);
+    assert_eq!(
+        paths(write(WriteRequest::RevokeLease(Default::default()))),
+        ["lease_id"]
+    );
     assert_eq!(
         paths(get_lease(&v1::GetLeaseRequest {
             lease_id: -1,
@@ -621,6 +648,19 @@ fn attempts_of_one_call_get_same_ids() {
         hold: Some(v1::batch_register_request::Hold::Permanent(true)),
         request_id: "r1".into(),
     };
-    let (_, ids) = batch_register(batch, generated_id).unwrap();
+    let ids = batch_register(batch).unwrap();
     assert_ne!(ids[0], ids[1]);
+}
+
+#[test]
+fn logged_write_may_exceed_limits_of_this_version() {
+    let message = WriteRequest::Register(registration(|request| {
+        let instance = request.instance.as_mut().unwrap();
+        instance.zone = "z".repeat(RECORD_MAX_BYTES);
+        instance.tags = (0..100).map(|tag| tag.to_string()).collect();
+    }));
+    let mut encoded = Vec::new();
+    message.encode(&mut encoded);
+    assert_eq!(paths(write(message)), ["instance.zone", "instance.tags"]);
+    Write::decode(encoded.into()).unwrap();
 }

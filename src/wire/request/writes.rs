@@ -1,241 +1,320 @@
-//! The requests Register, BatchRegister, Update and Deregister.
+//! Writes: the requests that change the registry.
+//!
+//! The log contains a write as the API's own request message. The node that receives a request checks it and encodes it
+//! once ([`Write::new`]). All other nodes read these bytes with the same functions ([`Write::decode`]), so they arrive
+//! at the same command. The defaults that these functions fill in are therefore part of the log's
+//! [format](crate::wire::FORMAT).
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use prost::Message as _;
+
+pub use crate::wire::internal::command::Request as WriteRequest;
 use crate::{
     model::{
-        Hold, Incarnation, InstanceId, InstanceKey, LeaseId, RequestId, Revision, Ttl,
+        Hold, Incarnation, InstanceId, LeaseId, RequestId, Revision, Ttl,
         limits::{BATCH_MAX, LABEL_MAX_BYTES, METADATA_MAX, REQUEST_ID_MAX_BYTES},
     },
-    registry::{BatchRegister, Command, Deregister, Register, Request, Update},
+    registry::{BatchRegister, Command, Deregister, Format, Register, Request, Update},
     wire::{
-        FieldErrors,
+        DecodeError, FieldErrors, decode_known,
         field::{Fields, Path},
-        instance::Bounds,
-        log::request_to_bytes,
+        internal,
+        settings::{format_from_proto, format_to_proto},
         v1,
     },
 };
 
-/// Reads a Register. If the instance has no id, it gets one that is derived from the `request_id`, or else `random_id`.
-///
-/// # Errors
-/// Lists all violations.
-pub fn register(request: v1::RegisterRequest, random_id: impl FnOnce() -> InstanceId) -> Result<Request, FieldErrors> {
-    use v1::register_request::Hold as Proto;
-    let v1::RegisterRequest {
-        instance,
-        hold,
-        expected_mod_revision,
-        request_id,
-    } = request;
-    Fields::check(|fields| {
-        let root = Path::Root;
-        let id = fields.client_request_id(request_id);
-        let path = root.field("instance");
-        let instance = fields.required(&path, instance).map(|mut instance| {
-            fill_id(&mut instance, id.flatten(), 0, random_id);
-            instance
-        });
-        let instance = instance.and_then(|instance| fields.spec(&path, instance, Bounds::Limits));
-        let hold = match hold {
-            None => Some(Hold::Own { ttl: Ttl::DEFAULT }),
-            Some(Proto::OwnLease(own)) => match own.ttl {
-                None => Some(Hold::Own { ttl: Ttl::DEFAULT }),
-                Some(ttl) => fields
-                    .ttl(&root.field("own_lease").field("ttl"), ttl)
-                    .map(|ttl| Hold::Own { ttl }),
-            },
-            Some(Proto::LeaseId(id)) => fields.shared_hold(&root.field("lease_id"), id),
-            Some(Proto::Permanent(permanent)) => fields
-                .must_be_true(&root.field("permanent"), permanent)
-                .map(|()| Hold::Permanent),
-        };
-        let expected = fields.expected_mod_revision(expected_mod_revision);
-        Some(identified(
-            id?,
-            Command::Register(Register {
-                instance: instance?,
-                hold: hold?,
-                expected_mod_revision: expected?,
-            }),
-        ))
-    })
+/// The encoded size of a request id and a checksum.
+const IDENTITY_BYTES: usize = 18 + 5;
+
+/// A valid write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Write {
+    /// The write as the state machine runs it.
+    pub request: Request,
+    /// The write as it is forwarded, logged and replicated: an encoded `roster.internal.v1.Command`.
+    pub encoded: Bytes,
 }
 
-/// Reads a BatchRegister. Also returns the ids of its instances, in the order of the request. Missing ids are chosen as
-/// in [`register`].
-///
-/// # Errors
-/// Lists all violations.
-pub fn batch_register(
-    request: v1::BatchRegisterRequest,
-    mut random_id: impl FnMut() -> InstanceId,
-) -> Result<(Request, Vec<String>), FieldErrors> {
-    use v1::batch_register_request::Hold as Proto;
-    let v1::BatchRegisterRequest {
-        instances: sent,
-        hold,
-        request_id,
-    } = request;
-    Fields::check(|fields| {
-        let root = Path::Root;
-        let id = fields.client_request_id(request_id);
-        let path = root.field("instances");
-        let count = sent.len();
-        if count == 0 {
-            fields.reject::<()>(&path, "must not be empty");
-        }
-        fields.at_most(&path, count, BATCH_MAX)?;
-        let mut instances = Vec::with_capacity(count);
-        let mut seen: BTreeMap<InstanceKey, usize> = BTreeMap::new();
-        for (index, mut instance) in sent.into_iter().enumerate() {
-            let path = path.item(index);
-            fill_id(&mut instance, id.flatten(), index, &mut random_id);
-            let Some(spec) = fields.spec(&path, instance, Bounds::Limits) else {
-                continue;
-            };
-            if let Some(first) = seen.insert(spec.key.clone(), index) {
-                fields.reject::<()>(&path.field("key"), format_args!("is also that of instances[{first}]"));
+impl Write {
+    /// Checks a client's request. An instance without an id gets one that is derived from the `request_id`, so that all
+    /// attempts name the same instance. Without a `request_id`, it gets `random_id`.
+    ///
+    /// # Errors
+    /// Lists all violations.
+    pub fn new(mut message: WriteRequest, mut random_id: impl FnMut() -> InstanceId) -> Result<Self, FieldErrors> {
+        Fields::check(|fields| {
+            let id = message.take_request_id();
+            let id = fields.text(&Path::Root.field("request_id"), id, REQUEST_ID_MAX_BYTES);
+            let id = id.filter(|id| !id.is_empty()).map(|id| RequestId::of(&id));
+            for (index, instance) in message.instances().iter_mut().enumerate().take(BATCH_MAX) {
+                if let Some(key) = instance.key.as_mut().filter(|key| key.id.is_empty()) {
+                    key.id = id.map_or_else(|| random_id().to_string(), |id| id.derived_name(index));
+                }
             }
-            instances.push(spec);
-        }
-        let hold = match hold {
-            Some(Proto::LeaseId(id)) => fields.shared_hold(&root.field("lease_id"), id),
-            Some(Proto::Permanent(permanent)) => fields
-                .must_be_true(&root.field("permanent"), permanent)
-                .map(|()| Hold::Permanent),
-            None => fields.reject(&root.field("hold"), "must be lease_id or permanent"),
-        };
-        let ids = instances.iter().map(|spec| spec.key.id.as_str().to_owned()).collect();
-        let command = Command::BatchRegister(BatchRegister { instances, hold: hold? });
-        Some((identified(id?, command), ids))
-    })
-}
-
-/// Reads an Update.
-///
-/// # Errors
-/// Lists all violations.
-pub fn update(request: v1::UpdateRequest) -> Result<Request, FieldErrors> {
-    let v1::UpdateRequest {
-        key,
-        status,
-        weight,
-        version,
-        add_tags,
-        remove_tags,
-        set_metadata,
-        remove_metadata,
-        expected_mod_revision,
-        incarnation,
-        request_id,
-    } = request;
-    Fields::check(|fields| {
-        let root = Path::Root;
-        let id = fields.client_request_id(request_id);
-        let key = fields.key(&root.field("key"), key);
-        let status = fields.status(&root.field("status"), status);
-        let weight = match weight {
-            None => Some(None),
-            Some(weight) => fields.weight(&root.field("weight"), weight).map(Some),
-        };
-        let version = match version {
-            None => Some(None),
-            Some(version) => fields.text(&root.field("version"), version, LABEL_MAX_BYTES).map(Some),
-        };
-        let add_tags = fields.tags(&root.field("add_tags"), add_tags);
-        let remove_tags = fields.tags(&root.field("remove_tags"), remove_tags);
-        let set_metadata = fields.metadata(&root.field("set_metadata"), set_metadata);
-        let remove_metadata = fields.metadata_keys(&root.field("remove_metadata"), remove_metadata);
-        let expected = fields.expected_mod_revision(expected_mod_revision);
-        let incarnation = fields.number(&root.field("incarnation"), incarnation);
-        Some(identified(
-            id?,
-            Command::Update(Update {
-                key: key?,
-                status: status?,
-                weight: weight?,
-                version: version?,
-                add_tags: add_tags?,
-                remove_tags: remove_tags?,
-                set_metadata: set_metadata?,
-                remove_metadata: remove_metadata?,
-                expected_mod_revision: expected?,
-                incarnation: Incarnation(incarnation?),
-            }),
-        ))
-    })
-}
-
-/// Reads a Deregister.
-///
-/// # Errors
-/// Lists all violations.
-pub fn deregister(request: v1::DeregisterRequest) -> Result<Request, FieldErrors> {
-    let v1::DeregisterRequest {
-        key,
-        expected_mod_revision,
-        incarnation,
-        lease_id,
-        request_id,
-    } = request;
-    Fields::check(|fields| {
-        let root = Path::Root;
-        let id = fields.client_request_id(request_id);
-        let key = fields.key(&root.field("key"), key);
-        let expected = fields.expected_mod_revision(expected_mod_revision);
-        let incarnation = fields.number(&root.field("incarnation"), incarnation);
-        let lease_id = fields.number(&root.field("lease_id"), lease_id);
-        Some(identified(
-            id?,
-            Command::Deregister(Deregister {
-                key: key?,
-                expected_mod_revision: expected?,
-                incarnation: Incarnation(incarnation?),
-                lease_id: lease_id.map(|id| (id > 0).then_some(LeaseId(id)))?,
-            }),
-        ))
-    })
-}
-
-/// Returns a request with the id of its call and a checksum of the command. The checksum allows the state machine to
-/// detect an id that is used for two different calls.
-pub(super) fn identified(id: Option<RequestId>, command: Command) -> Request {
-    let mut request = Request::from(command);
-    if id.is_some() {
-        request.checksum = crc32c::crc32c(&request_to_bytes(&request));
-        request.id = id;
+            let (encoded, checksum) = encode(&message, id);
+            let command = fields.command(message)?;
+            let request = Request { id, checksum, command };
+            Some(Self { request, encoded })
+        })
     }
-    request
+
+    /// Returns the write with which the leader raises the format.
+    #[must_use]
+    pub fn set_format(format: Format) -> Self {
+        let (encoded, _) = encode(&WriteRequest::SetFormat(format_to_proto(&format)), None);
+        let request = Command::SetFormat(format).into();
+        Self { request, encoded }
+    }
+
+    /// Reads a write that another node has checked.
+    ///
+    /// # Errors
+    /// The bytes are malformed, or the model can't represent a value.
+    pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
+        let internal::Command {
+            request,
+            request_id,
+            request_checksum: checksum,
+        } = decode_known(encoded.clone())?;
+        let request = Fields::check_stored(|fields| {
+            let id = fields.request_id(&Path::Root.field("request_id"), &request_id)?;
+            let message = fields.required(&Path::Root.field("request"), request)?;
+            let command = fields.command(message)?;
+            Some(Request { id, checksum, command })
+        })?;
+        Ok(Self { request, encoded })
+    }
 }
 
-/// Chooses an id for an instance that has none. If there is a `request_id`, all attempts of the call get the same one.
-fn fill_id(
-    instance: &mut v1::Instance,
-    request_id: Option<RequestId>,
-    index: usize,
-    random_id: impl FnOnce() -> InstanceId,
-) {
-    if let Some(key) = &mut instance.key
-        && key.id.is_empty()
-    {
-        key.id = match request_id {
-            Some(request_id) => request_id.derived_name(index),
-            None => random_id().as_str().to_owned(),
-        };
+/// Encodes a `Command`, and returns it with the checksum of its request.
+fn encode(message: &WriteRequest, id: Option<RequestId>) -> (Bytes, u32) {
+    let mut encoded = Vec::with_capacity(message.encoded_len() + IDENTITY_BYTES);
+    message.encode(&mut encoded);
+    let Some(RequestId(id)) = id else {
+        return (encoded.into(), 0);
+    };
+    // Protobuf merges concatenated messages.
+    let identity = internal::Command {
+        request: None,
+        request_id: Bytes::copy_from_slice(&id),
+        request_checksum: crc32c::crc32c(&encoded),
+    };
+    identity.encode(&mut encoded).expect("a vector grows as needed");
+    (encoded.into(), identity.request_checksum)
+}
+
+impl WriteRequest {
+    /// Removes the `request_id`, because the log only contains its hash.
+    fn take_request_id(&mut self) -> String {
+        std::mem::take(match self {
+            Self::Register(request) => &mut request.request_id,
+            Self::BatchRegister(request) => &mut request.request_id,
+            Self::Update(request) => &mut request.request_id,
+            Self::Deregister(request) => &mut request.request_id,
+            Self::GrantLease(request) => &mut request.request_id,
+            Self::RevokeLease(request) => &mut request.request_id,
+            Self::ChangeSettings(request) => &mut request.request_id,
+            Self::SetFormat(_) => return String::new(),
+        })
+    }
+
+    fn instances(&mut self) -> &mut [v1::Instance] {
+        match self {
+            Self::Register(request) => request.instance.as_mut_slice(),
+            Self::BatchRegister(request) => &mut request.instances,
+            _ => &mut [],
+        }
     }
 }
 
 impl Fields {
-    /// Reads the `request_id` of a write. The outer `None` is a violation, the inner one an unset field.
-    pub(super) fn client_request_id(&mut self, text: String) -> Option<Option<RequestId>> {
-        let text = self.text(&Path::Root.field("request_id"), text, REQUEST_ID_MAX_BYTES)?;
-        Some((!text.is_empty()).then(|| RequestId::of(&text)))
+    fn command(&mut self, message: WriteRequest) -> Option<Command> {
+        match message {
+            WriteRequest::Register(request) => self.register(request).map(Command::Register),
+            WriteRequest::BatchRegister(request) => self.batch_register(request).map(Command::BatchRegister),
+            WriteRequest::Update(request) => self.update(request).map(Command::Update),
+            WriteRequest::Deregister(request) => self.deregister(request).map(Command::Deregister),
+            WriteRequest::GrantLease(request) => self.grant_lease(&request),
+            WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
+                lease_id,
+                request_id: _,
+            }) => {
+                let lease_id = self.lease_id(&Path::Root.field("lease_id"), lease_id)?;
+                Some(Command::RevokeLease { lease_id })
+            }
+            WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
+                settings,
+                request_id: _,
+            }) => {
+                let path = Path::Root.field("settings");
+                let settings = self.required(&path, settings)?;
+                Some(Command::ChangeSettings(self.settings_change(&path, settings)))
+            }
+            WriteRequest::SetFormat(format) => Some(Command::SetFormat(format_from_proto(format))),
+        }
     }
 
-    fn shared_hold(&mut self, path: &Path<'_>, id: i64) -> Option<Hold> {
-        self.lease_id(path, id).map(|lease_id| Hold::Shared { lease_id })
+    fn register(&mut self, request: v1::RegisterRequest) -> Option<Register> {
+        use v1::register_request::Hold as Proto;
+        let v1::RegisterRequest {
+            instance,
+            hold,
+            expected_mod_revision,
+            request_id: _,
+        } = request;
+        let path = Path::Root.field("instance");
+        let instance = self
+            .required(&path, instance)
+            .and_then(|instance| self.spec(&path, instance));
+        let hold = match hold {
+            None | Some(Proto::OwnLease(v1::OwnLease { ttl: None })) => Some(Hold::Own { ttl: Ttl::DEFAULT }),
+            Some(Proto::OwnLease(v1::OwnLease { ttl: Some(ttl) })) => {
+                let ttl = self.ttl(&Path::Root.field("own_lease").field("ttl"), ttl);
+                ttl.map(|ttl| Hold::Own { ttl })
+            }
+            Some(Proto::LeaseId(id)) => self.shared(id),
+            Some(Proto::Permanent(permanent)) => self.permanent(permanent),
+        };
+        let expected = self.expected_mod_revision(expected_mod_revision);
+        Some(Register {
+            instance: instance?,
+            hold: hold?,
+            expected_mod_revision: expected?,
+        })
+    }
+
+    fn batch_register(&mut self, request: v1::BatchRegisterRequest) -> Option<BatchRegister> {
+        use v1::batch_register_request::Hold as Proto;
+        let v1::BatchRegisterRequest {
+            instances: sent,
+            hold,
+            request_id: _,
+        } = request;
+        let path = Path::Root.field("instances");
+        if sent.is_empty() {
+            self.reject::<()>(&path, "must not be empty");
+        }
+        self.at_most(&path, sent.len(), BATCH_MAX)?;
+        let mut instances = Vec::with_capacity(sent.len());
+        let mut seen = BTreeMap::new();
+        for (index, instance) in sent.into_iter().enumerate() {
+            let path = path.item(index);
+            let Some(spec) = self.spec(&path, instance) else {
+                continue;
+            };
+            if self.enforces_limits()
+                && let Some(first) = seen.insert(spec.key.clone(), index)
+            {
+                self.reject::<()>(&path.field("key"), format_args!("is also that of instances[{first}]"));
+            }
+            instances.push(spec);
+        }
+        let hold = match hold {
+            Some(Proto::LeaseId(id)) => self.shared(id),
+            Some(Proto::Permanent(permanent)) => self.permanent(permanent),
+            None => self.reject(&Path::Root.field("hold"), "must be lease_id or permanent"),
+        };
+        Some(BatchRegister { instances, hold: hold? })
+    }
+
+    fn update(&mut self, request: v1::UpdateRequest) -> Option<Update> {
+        let v1::UpdateRequest {
+            key,
+            status,
+            weight,
+            version,
+            add_tags,
+            remove_tags,
+            set_metadata,
+            remove_metadata,
+            expected_mod_revision,
+            incarnation,
+            request_id: _,
+        } = request;
+        let root = Path::Root;
+        let key = self.key(&root.field("key"), key);
+        let status = self.status(&root.field("status"), status);
+        let weight = weight.and_then(|weight| self.weight(&root.field("weight"), weight));
+        let version = version.and_then(|version| self.text(&root.field("version"), version, LABEL_MAX_BYTES));
+        let add_tags = self.tags(&root.field("add_tags"), add_tags);
+        let remove_tags = self.tags(&root.field("remove_tags"), remove_tags);
+        let set_metadata = self.metadata(&root.field("set_metadata"), set_metadata);
+        let remove_metadata = self.metadata_keys(&root.field("remove_metadata"), remove_metadata);
+        let expected = self.expected_mod_revision(expected_mod_revision);
+        let incarnation = self.number(&root.field("incarnation"), incarnation);
+        Some(Update {
+            key: key?,
+            status: status?,
+            weight,
+            version,
+            add_tags: add_tags?,
+            remove_tags: remove_tags?,
+            set_metadata: set_metadata?,
+            remove_metadata: remove_metadata?,
+            expected_mod_revision: expected?,
+            incarnation: Incarnation(incarnation?),
+        })
+    }
+
+    fn deregister(&mut self, request: v1::DeregisterRequest) -> Option<Deregister> {
+        let v1::DeregisterRequest {
+            key,
+            expected_mod_revision,
+            incarnation,
+            lease_id,
+            request_id: _,
+        } = request;
+        let root = Path::Root;
+        let key = self.key(&root.field("key"), key);
+        let expected = self.expected_mod_revision(expected_mod_revision);
+        let incarnation = self.number(&root.field("incarnation"), incarnation);
+        let lease_id = self.number(&root.field("lease_id"), lease_id);
+        Some(Deregister {
+            key: key?,
+            expected_mod_revision: expected?,
+            incarnation: Incarnation(incarnation?),
+            lease_id: lease_id.filter(|id| *id > 0).map(LeaseId),
+        })
+    }
+
+    fn grant_lease(&mut self, request: &v1::GrantLeaseRequest) -> Option<Command> {
+        let v1::GrantLeaseRequest {
+            lease_id,
+            ttl,
+            request_id: _,
+        } = *request;
+        let path = Path::Root.field("lease_id");
+        let lease_id = self.number(&path, lease_id).filter(|id| *id > 0).map(LeaseId);
+        let first = LeaseId::FIRST_CALLER_CHOSEN;
+        if lease_id.is_some_and(|id| id < first) {
+            let problem = format!("must be 0 (the server chooses an id) or at least {first} (2^62)");
+            self.reject::<()>(&path, problem);
+        }
+        let path = Path::Root.field("ttl");
+        let ttl = self.required(&path, ttl).and_then(|ttl| self.ttl(&path, ttl))?;
+        Some(Command::GrantLease { lease_id, ttl })
+    }
+
+    /// Reads the hash of a request id, which has 16 bytes or none.
+    pub(crate) fn request_id(&mut self, path: &Path<'_>, bytes: &[u8]) -> Option<Option<RequestId>> {
+        match bytes.try_into() {
+            Ok(bytes) => Some(Some(RequestId(bytes))),
+            Err(_) if bytes.is_empty() => Some(None),
+            Err(_) => self.reject(path, format_args!("has {} bytes; expected 16", bytes.len())),
+        }
+    }
+
+    fn shared(&mut self, id: i64) -> Option<Hold> {
+        let lease_id = self.lease_id(&Path::Root.field("lease_id"), id)?;
+        Some(Hold::Shared { lease_id })
+    }
+
+    fn permanent(&mut self, permanent: bool) -> Option<Hold> {
+        self.must_be_true(&Path::Root.field("permanent"), permanent)?;
+        Some(Hold::Permanent)
     }
 
     fn expected_mod_revision(&mut self, revision: Option<i64>) -> Option<Option<Revision>> {
@@ -245,11 +324,9 @@ impl Fields {
 
     fn metadata_keys(&mut self, path: &Path<'_>, keys: Vec<String>) -> Option<BTreeSet<String>> {
         self.at_most(path, keys.len(), METADATA_MAX)?;
-        let count = keys.len();
-        let checked: Vec<_> = keys
-            .into_iter()
-            .filter_map(|key| self.metadata_key(path, key))
-            .collect();
-        (checked.len() == count).then(|| checked.into_iter().collect())
+        for key in &keys {
+            self.check_metadata_key(path, key);
+        }
+        Some(keys.into_iter().collect())
     }
 }

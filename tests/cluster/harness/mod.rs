@@ -15,14 +15,10 @@ use std::{
 use full_disk::Disk;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use roster::{
-    model::{
-        ClusterId, Hold, Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseTime, LogIndex, Member, Namespace,
-        NodeId, NodeName, Scope, Selector, ServiceName, Status, Term,
-    },
+    model::{ClusterId, LogIndex, Member, NodeId, NodeName, Scope, Selector, Term},
     node::{MachineClock, NodeParts},
     peer::{self, BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers, PeersConfig},
     raft::{Committed, ProposeError, Raft, RaftOptions, StartError, Timings},
-    registry::{Command, Entry, Register},
     storage::{DataDir, Identity, LogStore, OpenError, SnapshotStore},
     watch::{Hub, HubLimits},
     wire::{
@@ -31,6 +27,7 @@ use roster::{
             BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest,
             ForwardResponse, HelloRequest, HelloResponse, forward_request, forward_response,
         },
+        log::Proposal,
         snapshot::write_item,
     },
 };
@@ -38,7 +35,7 @@ use roster_api::transport::Connector;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::loopback;
+use crate::{loopback, writes::register_entry};
 
 /// The timeout of all waits. Nothing takes that long, not even on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -332,7 +329,7 @@ impl Cluster {
     }
 
     /// Proposes an entry to the leader, and tries again as long as it certainly wasn't appended.
-    pub(crate) async fn commit(&self, entry: Entry) -> Committed {
+    pub(crate) async fn commit(&self, entry: Proposal) -> Committed {
         eventually("a commit", async || {
             let (at, term) = self.leader().await;
             match self.node(at).raft.propose(term, entry.clone()).await {
@@ -418,38 +415,6 @@ fn counting_connector(dialled: &Arc<AtomicUsize>) -> Connector {
 /// Returns the number in an instance's id.
 pub(crate) fn number_of(id: impl AsRef<str>) -> u64 {
     id.as_ref().trim_start_matches('i').parse().unwrap()
-}
-
-/// Returns an entry that registers one permanent instance.
-pub(crate) fn register_entry(number: u64) -> Entry {
-    let instance = InstanceSpec {
-        key: InstanceKey::new(
-            Namespace::default(),
-            ServiceName::parse("web").unwrap(),
-            InstanceId::parse(&format!("i{number:06}")).unwrap(),
-        ),
-        address: "10.0.0.1".into(),
-        ports: Box::default(),
-        weight: 100,
-        region: Default::default(),
-        zone: Default::default(),
-        version: Default::default(),
-        tags: Default::default(),
-        metadata: [("filler".to_owned(), "x".repeat(200))].into(),
-        status: Status::Up,
-        incarnation: Incarnation(0),
-    };
-    let register = Register {
-        instance,
-        hold: Hold::Permanent,
-        expected_mod_revision: None,
-    };
-    Entry {
-        stamp: LeaseTime(number),
-        wall_ms: number,
-        renewals: vec![],
-        requests: vec![Command::Register(register).into()],
-    }
 }
 
 /// Answers Hello requests with the node's id and the format that it supports.

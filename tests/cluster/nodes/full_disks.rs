@@ -1,15 +1,16 @@
 //! Tests of writes while disks are full.
 
 use roster::{
-    model::RequestId,
     node::NodeError,
     raft::{DiskSpace, Role},
-    registry::{Command, Request},
     watch::HubLimits,
 };
 
-use super::harness::{TIMEOUT, deadline_in, put, registered, run_test};
-use crate::harness::eventually;
+use super::harness::{TIMEOUT, deadline_in, put, run_test};
+use crate::{
+    harness::eventually,
+    writes::{instance, register},
+};
 
 #[test]
 fn exhausted_leader_forwards_writes_to_its_successor() {
@@ -30,11 +31,7 @@ fn exhausted_leader_forwards_writes_to_its_successor() {
 fn full_disks_do_not_reject_repeated_writes() {
     run_test(3, HubLimits::default(), 2, async |nodes| {
         let (leader, _, follower) = nodes.leader_and_follower().await;
-        let request = |id: &str, number| Request {
-            id: Some(RequestId::of(id)),
-            checksum: 7,
-            command: Command::Register(registered(number)),
-        };
+        let request = |id, number| register(instance(number), id);
         let first = leader.write(request("r1", 1), deadline_in(TIMEOUT)).await.unwrap();
         for node in &nodes.nodes {
             node.raft().set_disk_space(DiskSpace::Full);

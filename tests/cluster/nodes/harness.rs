@@ -10,24 +10,27 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use roster::{
-    model::{Hold, Incarnation, NodeId, Revision},
+    model::{NodeId, Revision},
     node::{FORMAT_DELAY, Node},
     peer::ForwardHandler,
     raft::DiskSpace,
-    registry::{BatchRegister, Command, Deregister, Register},
     service::{self, Api, Forwards},
     watch::HubLimits,
     wire::{
         internal::{
             ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, forward_request::Request,
         },
-        v1::registry_client::RegistryClient,
+        request::{Write, WriteRequest},
+        v1::{self, registry_client::RegistryClient},
     },
 };
 use tokio::{runtime::Builder, time::Instant};
 
 pub(crate) use crate::harness::TIMEOUT;
-use crate::harness::{Cluster, eventually, register_entry};
+use crate::{
+    harness::{Cluster, eventually},
+    writes::{checked, instance, register},
+};
 
 /// The maximum size of a metadata value in these tests.
 const VALUE_BYTES: usize = 4_000;
@@ -107,15 +110,17 @@ pub(crate) fn deadline_in(span: Duration) -> Instant {
 
 /// Registers the permanent instance `number` of `web` and returns the revision. Another `text` changes the instance.
 pub(crate) async fn put(node: &Node, number: u64, text: &str) -> Revision {
-    let mut register = registered(number);
-    register.instance.version = text.into();
-    write(node, Command::Register(register)).await
+    let instance = v1::Instance {
+        version: text.into(),
+        ..instance(number)
+    };
+    write(node, register(instance, "")).await
 }
 
 /// Registers many instances with `bytes` of metadata each, in one revision.
 pub(crate) async fn put_many(node: &Node, numbers: std::ops::Range<u64>, bytes: usize) -> Revision {
     let instances = numbers.map(|number| {
-        let mut instance = registered(number).instance;
+        let mut instance = instance(number);
         // The size of a value is limited.
         for at in 0..bytes.div_ceil(VALUE_BYTES) {
             let value = "x".repeat(VALUE_BYTES.min(bytes - at * VALUE_BYTES));
@@ -123,34 +128,26 @@ pub(crate) async fn put_many(node: &Node, numbers: std::ops::Range<u64>, bytes: 
         }
         instance
     });
-    let batch = BatchRegister {
+    let batch = v1::BatchRegisterRequest {
         instances: instances.collect(),
-        hold: Hold::Permanent,
+        hold: Some(v1::batch_register_request::Hold::Permanent(true)),
+        ..Default::default()
     };
-    write(node, Command::BatchRegister(batch)).await
+    write(node, checked(WriteRequest::BatchRegister(batch))).await
 }
 
 /// Deregisters instance `number` of `web`.
 pub(crate) async fn deregister(node: &Node, number: u64) -> Revision {
-    let deregister = Deregister {
-        key: registered(number).instance.key,
-        expected_mod_revision: None,
-        incarnation: Incarnation(0),
-        lease_id: None,
+    let deregister = v1::DeregisterRequest {
+        key: instance(number).key,
+        ..Default::default()
     };
-    write(node, Command::Deregister(deregister)).await
+    write(node, checked(WriteRequest::Deregister(deregister))).await
 }
 
-async fn write(node: &Node, command: Command) -> Revision {
-    let (revision, _outcome) = node.write(command, deadline_in(TIMEOUT)).await.unwrap();
+async fn write(node: &Node, write: Write) -> Revision {
+    let (revision, _outcome) = node.write(write, deadline_in(TIMEOUT)).await.unwrap();
     revision
-}
-
-pub(crate) fn registered(number: u64) -> Register {
-    match register_entry(number).requests.remove(0).command {
-        Command::Register(register) => register,
-        other => panic!("{other:?}"),
-    }
 }
 
 /// Handles the calls that other nodes forward to a node. While it is shut, it never answers: the node's Raft still

@@ -1,14 +1,14 @@
 //! Tests of renewals that the leader has received and never answers.
 
 use roster::{
-    model::{LeaseId, Ttl},
+    model::LeaseId,
     node::Renewed,
-    registry::{Command, Outcome, RenewalOutcome},
+    registry::{Outcome, RenewalOutcome},
     watch::HubLimits,
 };
 
 use super::harness::{TIMEOUT, deadline_in, run_test};
-use crate::harness::eventually;
+use crate::{harness::eventually, writes::grant};
 
 #[test]
 fn pending_renewal_switches_to_new_leader() {
@@ -61,11 +61,7 @@ fn unconfirmed_renewal_still_reaches_the_next_leader() {
 }
 
 async fn grant_lease(node: &roster::node::Node) -> LeaseId {
-    let command = Command::GrantLease {
-        lease_id: None,
-        ttl: Ttl::from_ms(60_000).unwrap(),
-    };
-    match node.write(command, deadline_in(TIMEOUT)).await.unwrap() {
+    match node.write(grant(0), deadline_in(TIMEOUT)).await.unwrap() {
         (_, Outcome::Granted(lease)) => lease.lease_id,
         other => panic!("{other:?}"),
     }

@@ -120,7 +120,7 @@ fn answers<'a>(matches: &'a Matches<'_>) -> HashMap<usize, &'a [Position]> {
 /// A step of the sweep. At the same time, calls begin before others end, because such calls are concurrent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Moment {
-    AttemptResult(usize),
+    Sent(usize),
     Ended(usize),
     Step(usize, usize),
 }
@@ -129,7 +129,7 @@ impl Sweep<'_, '_, '_> {
     fn run(&mut self) {
         let mut moments: Vec<(RunNanos, Moment)> = Vec::new();
         for (at, call) in self.history.calls.iter().enumerate() {
-            moments.push((call.sent, Moment::AttemptResult(at)));
+            moments.push((call.sent, Moment::Sent(at)));
             moments.push((call.ended, Moment::Ended(at)));
         }
         for (number, stream) in self.history.watches.iter().enumerate() {
@@ -139,7 +139,7 @@ impl Sweep<'_, '_, '_> {
         moments.sort_unstable();
         for (at, moment) in moments {
             match moment {
-                Moment::AttemptResult(call) => self.order.floor[call] = self.order.shown.len(),
+                Moment::Sent(call) => self.order.floor[call] = self.order.shown.len(),
                 Moment::Ended(call) => self.ended(at, call),
                 Moment::Step(stream, step) => self.step(at, stream, step),
             }

@@ -15,19 +15,17 @@ use bytes::Bytes;
 use roster::{
     lease_clock::LeaseClock,
     model::{LeaseId, LeaseTime, NodeId, Scope, Selector, Term},
-    registry::{Command, State},
+    registry::State,
     storage::{DataDir, LogStore, Marker, Record},
     watch::{Delivery, Start},
-    wire::{
-        internal::{
-            self, ConfirmLeaderRequest, ForwardCommand, ForwardRequest, forward_failure, forward_request::Request,
-            forward_response::Response,
-        },
-        log::request_to_bytes,
+    wire::internal::{
+        self, ConfirmLeaderRequest, ForwardCommand, ForwardRequest, forward_failure, forward_request::Request,
+        forward_response::Response,
     },
 };
 
 use super::single_node::{SetupError, SingleNode, copy, identity};
+use crate::writes;
 
 /// The result of a directed test: a summary, or a description of the violation.
 pub(super) type TestResult = Result<Result<String, String>, SetupError>;
@@ -308,15 +306,12 @@ fn watch_receives_acknowledged_changes(folder: &Path) -> TestResult {
 
 /// Creates a GrantLease that another node forwards to the leader of a term.
 fn grant(term: Term, propose_by_ns: u64) -> ForwardRequest {
-    let command = Command::GrantLease {
-        lease_id: Some(LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + term.0)),
-        ttl: roster::model::Ttl::DEFAULT,
-    };
+    let write = writes::grant(LeaseId::FIRST_CALLER_CHOSEN.as_i64() + term.as_i64());
     ForwardRequest {
         seq: 1,
         term: term.0,
         request: Some(Request::Command(ForwardCommand {
-            command: request_to_bytes(&command.into()),
+            command: write.encoded,
             propose_by_ns,
         })),
     }

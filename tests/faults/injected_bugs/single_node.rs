@@ -8,18 +8,16 @@ use std::{
 };
 
 use roster::{
-    model::{
-        ClusterId, Hold, Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseTime, Member, Namespace, NodeId,
-        NodeName, ServiceName, Status, Term,
-    },
+    model::{ClusterId, Member, NodeId, NodeName, Term},
     node::{FORMAT_DELAY, MachineClock, Node, NodeParts},
     peer::{Peers, PeersConfig},
     raft::{Committed, Raft, RaftOptions},
-    registry::{Command, Entry, Register},
     storage::{DataDir, Identity, LogStore, SnapshotStore},
     watch::{Hub, HubLimits},
 };
 use tokio::runtime::Handle;
+
+use crate::writes::register_entry;
 
 /// The maximum duration of every step, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,7 +102,7 @@ impl SingleNode {
 
     /// Registers a permanent instance.
     pub(super) async fn register(&self, term: Term, number: u64) -> Result<Committed, SetupError> {
-        let proposal = self.raft.propose(term, register_entry(number)?);
+        let proposal = self.raft.propose(term, register_entry(number));
         Ok(tokio::time::timeout(TIMEOUT, proposal)
             .await
             .map_err(|_elapsed| "the proposal timed out")??)
@@ -137,38 +135,6 @@ impl SingleNode {
         log.flush_and_close()?;
         Ok(())
     }
-}
-
-/// Creates an entry that registers the permanent instance with this number.
-pub(super) fn register_entry(number: u64) -> Result<Entry, SetupError> {
-    let instance = InstanceSpec {
-        key: InstanceKey::new(
-            Namespace::default(),
-            ServiceName::parse("web")?,
-            InstanceId::parse(&format!("i{number:06}"))?,
-        ),
-        address: "10.0.0.1".into(),
-        ports: Box::default(),
-        weight: 100,
-        region: Default::default(),
-        zone: Default::default(),
-        version: Default::default(),
-        tags: Default::default(),
-        metadata: [("filler".to_owned(), "x".repeat(200))].into(),
-        status: Status::Up,
-        incarnation: Incarnation(0),
-    };
-    let register = Register {
-        instance,
-        hold: Hold::Permanent,
-        expected_mod_revision: None,
-    };
-    Ok(Entry {
-        stamp: LeaseTime(number),
-        wall_ms: number,
-        renewals: vec![],
-        requests: vec![Command::Register(register).into()],
-    })
 }
 
 /// Copies a directory as a crash could leave it: with everything that was written to its files, synced or not.

@@ -5,7 +5,7 @@ use std::{io, path::Path};
 use prost::Message as _;
 use roster::{
     storage::{DataDir, LogStore},
-    wire::log::{LogPayload, decode_record, entry_to_proto},
+    wire::internal::{LogRecord, log_record::Payload as LogPayload},
 };
 
 use crate::history::{Entry, NodeLog, Payload};
@@ -66,20 +66,21 @@ pub(crate) fn read_committed_log(node: &str, data: &Path, from: u64, through: u6
 }
 
 fn read(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLog> {
-    let record = decode_record(bytes).map_err(|error| io::Error::other(format!("{node}, record {index}: {error}")))?;
-    if record.index.0 != index {
+    let record =
+        LogRecord::decode(bytes).map_err(|error| io::Error::other(format!("{node}, record {index}: {error}")))?;
+    if record.index != index {
         return Err(io::Error::other(format!(
             "{node}: record {} is stored at index {index}",
-            record.index.0
+            record.index
         )));
     }
-    let payload = match record.payload {
-        LogPayload::Blank => Payload::Blank,
+    let payload = match record.payload.expect("each record has a payload") {
+        LogPayload::Blank(_) => Payload::Blank,
         LogPayload::Membership(_) => Payload::Membership,
         LogPayload::Entry(entry) => {
-            let encoded = entry_to_proto(&entry).encode_to_vec();
+            let encoded = entry.encode_to_vec();
             Payload::Entry(Entry {
-                stamp_ns: entry.stamp.0,
+                stamp_ns: entry.stamp_ns,
                 encoded: Some(hex(&encoded)),
                 ..Entry::default()
             })
@@ -88,7 +89,7 @@ fn read(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLog> {
     Ok(NodeLog {
         node: node.to_owned(),
         index,
-        term: record.term.0,
+        term: record.term,
         payload,
     })
 }

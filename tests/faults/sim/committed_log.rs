@@ -6,7 +6,7 @@ use prost::Message as _;
 use roster::{
     registry::State,
     wire::{
-        log::{self, LogPayload},
+        internal::{LogRecord, log_record::Payload as LogPayload},
         snapshot::write_item,
     },
 };
@@ -25,23 +25,23 @@ pub(super) fn dump(machines: &[Machine], recorder: &Recorder) {
         // An installed snapshot may be about to replace records that are committed but not yet applied.
         let applied = running.node.raft().status().applied_index;
         for (index, bytes) in machine.disk.archive(applied.0) {
-            let record = match log::decode_record(&bytes) {
+            let record = match LogRecord::decode(bytes) {
                 Ok(record) => record,
                 Err(error) => panic!("{} wrote an invalid log record at index {index}: {error}", machine.name),
             };
-            let payload = match record.payload {
-                LogPayload::Blank => Payload::Blank,
+            let payload = match record.payload.expect("each record has a payload") {
+                LogPayload::Blank(_) => Payload::Blank,
                 LogPayload::Membership(_) => Payload::Membership,
                 LogPayload::Entry(entry) => Payload::Entry(Entry {
-                    stamp_ns: entry.stamp.0,
-                    encoded: Some(hex(&log::entry_to_proto(&entry).encode_to_vec())),
+                    stamp_ns: entry.stamp_ns,
+                    encoded: Some(hex(&entry.encode_to_vec())),
                     ..Entry::default()
                 }),
             };
             recorder.record(Event::Log(NodeLog {
                 node: machine.name.clone(),
                 index,
-                term: record.term.0,
+                term: record.term,
                 payload,
             }));
         }
@@ -92,8 +92,8 @@ fn content_hash(state: &State) -> Vec<u8> {
 
 /// Returns whether a log record contains a client's command. Blank records, bare stamps and renewals don't.
 pub(super) fn has_command(record: &[u8]) -> bool {
-    let payload = log::decode_record(record).map(|record| record.payload);
-    matches!(payload, Ok(LogPayload::Entry(entry)) if !entry.requests.is_empty())
+    let payload = LogRecord::decode(record).map(|record| record.payload);
+    matches!(payload, Ok(Some(LogPayload::Entry(entry))) if !entry.commands.is_empty())
 }
 
 /// Encodes bytes as hex.

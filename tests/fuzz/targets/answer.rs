@@ -9,8 +9,8 @@ use roster::{
     registry::{CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, RenewalOutcome},
     wire::{
         ApiError, Path, Reason, WriteOutcome, instance,
-        member::{initial_members_from_proto, member_to_node_info, position_from_proto, position_to_proto},
-        reply, v1,
+        member::{initial_members_from_proto, member_to_node_info, position_to_proto},
+        reply, request, v1,
     },
 };
 
@@ -81,14 +81,23 @@ fn node_info(bytes: &[u8]) -> Verdict {
     })
 }
 
+/// Reads a position as the start of a watch.
 fn position(bytes: &[u8]) -> Verdict {
+    let start = |position| {
+        let request = v1::WatchRequest {
+            selector: Some(v1::Selector {
+                scope: Some(v1::selector::Scope::AllServices(true)),
+                ..Default::default()
+            }),
+            start: Some(v1::watch_request::Start::After(position)),
+            ..Default::default()
+        };
+        request::watch(request, &Path::Root).map(|watch| watch.start)
+    };
     message(bytes, |sent| {
-        let read = position_from_proto(&sent, &Path::Root);
-        if let Ok(position) = read {
-            assert_eq!(
-                position_from_proto(&position_to_proto(position), &Path::Root),
-                Ok(position)
-            );
+        let read = start(sent);
+        if let Ok(request::WatchStart::After(position)) = read {
+            assert_eq!(start(position_to_proto(position)), read);
         }
         Verdict::of(&read)
     })

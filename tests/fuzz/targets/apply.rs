@@ -288,11 +288,11 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut read = vec![1, 0];
     let mut entry = super::log_record::entry();
     for _ in 0..3 {
-        let message = log::entry_to_proto(&entry).encode_to_vec();
+        let message = entry.encode_to_vec();
         read.extend(u16::try_from(message.len()).expect("entry below 64 KiB").to_le_bytes());
         read.extend(message);
-        entry.stamp = LeaseTime(entry.stamp.0 + 9_000_000_000);
-        entry.requests.pop();
+        entry.stamp_ns += 9_000_000_000;
+        entry.commands.pop();
     }
     // All bytes are valid choices. These generate a few hundred choices of each kind.
     let chosen = |seed: u8| {

@@ -1,27 +1,27 @@
-//! Log records, with the entries and commands that they contain. Accepted records must round-trip.
+//! Log records, with the entries and commands that they contain.
 
+use bytes::Bytes;
 use prost::Message as _;
 use roster::{
-    model::{Hold, LeaseId, LeaseTime, LogIndex, NodeId, RequestId, Revision, Term, Ttl, limits::BATCH_MAX},
-    registry::{BatchRegister, Command, Deregister, Entry, Format, Register, Request, SettingsChange, Update},
+    model::{Hold, LeaseId, LeaseTime},
+    registry::{Command, Entry, Format},
     wire::{
-        internal,
-        log::{LogPayload, LogRecord, decode_record, encode_record},
+        decode_known,
+        internal::{self, log_record::Payload},
+        log::{Proposal, entry_from_proto},
+        request::{Write, WriteRequest},
+        v1,
     },
 };
 
 use super::{Verdict, sample};
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
-    let record = decode_record(bytes);
-    if let Ok(record) = &record {
-        let written = encode_record(record);
-        assert_eq!(decode_record(&written).expect("an encoded record is valid"), *record);
-        if let LogPayload::Entry(entry) = &record.payload {
-            check(entry);
-        }
+    match decode_known::<internal::LogRecord>(Bytes::copy_from_slice(bytes)).map(|record| record.payload) {
+        Ok(Some(Payload::Entry(entry))) => Verdict::of(&entry_from_proto(entry).inspect(check)),
+        // The target `peer` reads the other records.
+        _ => Verdict::Rejected,
     }
-    Verdict::of(&record)
 }
 
 /// Checks the properties of an entry that `apply` relies on.
@@ -30,95 +30,77 @@ pub(crate) fn check(entry: &Entry) {
     assert!(entry.renewals.iter().all(|id| id.0 > 0 && i64::try_from(id.0).is_ok()));
     for request in &entry.requests {
         if let Command::BatchRegister(batch) = &request.command {
-            assert!(batch.instances.len() <= BATCH_MAX);
             assert!(!matches!(batch.hold, Hold::Own { .. }));
         }
     }
 }
 
 /// Returns an entry that contains every command.
-pub(crate) fn entry() -> Entry {
-    let spec = |id| sample::spec("web", id);
-    let lease_id = LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 1);
-    let update = Update {
-        key: sample::key("web", "1"),
-        status: None,
-        weight: Some(3),
-        version: Some("v".into()),
-        add_tags: ["t".to_owned()].into(),
-        remove_tags: ["blue".to_owned()].into(),
-        set_metadata: [("k".to_owned(), "v".to_owned())].into(),
-        remove_metadata: ["team".to_owned()].into(),
-        expected_mod_revision: None,
-        incarnation: spec("1").incarnation,
-    };
-    Entry {
-        stamp: LeaseTime(5_000_000_000),
-        wall_ms: 1_763_000_000_000,
-        renewals: vec![LeaseId(1), LeaseId(700), lease_id],
-        requests: [
-            Command::GrantLease {
-                lease_id: Some(lease_id),
-                ttl: Ttl::DEFAULT,
-            },
-            Command::Register(Register {
-                instance: spec("1"),
-                hold: Hold::Own { ttl: Ttl::DEFAULT },
-                expected_mod_revision: Some(Revision(0)),
-            }),
-            Command::BatchRegister(BatchRegister {
-                instances: vec![spec("2"), spec("3")],
-                hold: Hold::Shared { lease_id },
-            }),
-            Command::Update(update),
-            Command::Deregister(Deregister {
-                key: sample::key("web", "2"),
-                expected_mod_revision: None,
-                incarnation: spec("2").incarnation,
-                lease_id: Some(lease_id),
-            }),
-            Command::SetFormat(Format::default()),
-            Command::ChangeSettings(SettingsChange {
+pub(crate) fn entry() -> internal::Entry {
+    let instance = |id| sample::instance("web", id);
+    let lease = LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 1);
+    let lease_id = lease.as_i64();
+    let requests = [
+        WriteRequest::GrantLease(v1::GrantLeaseRequest {
+            lease_id,
+            ttl: Some(prost_types::Duration { seconds: 15, nanos: 0 }),
+            request_id: "r1".into(),
+        }),
+        WriteRequest::Register(v1::RegisterRequest {
+            instance: Some(instance("1")),
+            hold: None,
+            expected_mod_revision: Some(0),
+            request_id: "r2".into(),
+        }),
+        WriteRequest::BatchRegister(v1::BatchRegisterRequest {
+            instances: vec![instance("2"), instance("3")],
+            hold: Some(v1::batch_register_request::Hold::LeaseId(lease_id)),
+            request_id: "r3".into(),
+        }),
+        WriteRequest::Update(v1::UpdateRequest {
+            key: instance("1").key,
+            weight: Some(3),
+            version: Some("v".into()),
+            add_tags: vec!["t".into()],
+            remove_tags: vec!["blue".into()],
+            set_metadata: [("k".into(), "v".into())].into(),
+            remove_metadata: vec!["team".into()],
+            incarnation: instance("1").incarnation,
+            ..Default::default()
+        }),
+        WriteRequest::Deregister(v1::DeregisterRequest {
+            key: instance("2").key,
+            lease_id,
+            ..Default::default()
+        }),
+        WriteRequest::ChangeSettings(v1::ChangeSettingsRequest {
+            settings: Some(v1::Settings {
                 max_leases: Some(9),
-                ..SettingsChange::default()
+                ..Default::default()
             }),
-            Command::RevokeLease { lease_id },
-        ]
-        .map(|command| Request {
-            id: Some(RequestId::of("request")),
-            checksum: 7,
-            command,
-        })
-        .into(),
-    }
+            ..Default::default()
+        }),
+        WriteRequest::RevokeLease(v1::RevokeLeaseRequest {
+            lease_id,
+            ..Default::default()
+        }),
+    ];
+    let check = |request| Write::new(request, || unreachable!("each instance has an id")).expect("a valid request");
+    let writes = requests
+        .into_iter()
+        .map(check)
+        .chain([Write::set_format(Format::default())]);
+    let renewals = vec![LeaseId(1), LeaseId(700), lease];
+    Proposal::new(LeaseTime(5_000_000_000), 1_763_000_000_000, renewals, writes.collect()).message
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let membership = internal::Membership {
-        configs: vec![internal::VoterSet {
-            node_ids: vec![1, 2, 3],
-        }],
-        nodes: Vec::new(),
+    let record = |entry| internal::LogRecord {
+        term: 3,
+        index: 44,
+        payload: Some(Payload::Entry(entry)),
     };
-    [
-        LogPayload::Blank,
-        LogPayload::Entry(entry()),
-        LogPayload::Membership(membership),
-    ]
-    .into_iter()
-    .map(|payload| {
-        let record = LogRecord {
-            term: Term(3),
-            leader_id: NodeId(1),
-            index: LogIndex(44),
-            payload,
-        };
-        encode_record(&record).to_vec()
-    })
-    .chain([internal::LogRecord {
-        payload: Some(internal::log_record::Payload::Entry(internal::Entry::default())),
-        ..internal::LogRecord::default()
-    }
-    .encode_to_vec()])
-    .collect()
+    [entry(), internal::Entry::default()]
+        .map(|entry| record(entry).encode_to_vec())
+        .into()
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use roster::{
     model::NodeId,
-    wire::{deltas, internal, log::request_from_bytes, log::request_to_bytes},
+    wire::{deltas, internal, request::Write},
 };
 
 use super::{Verdict, log_record};
@@ -119,14 +119,7 @@ fn appended(bytes: &[u8]) -> Verdict {
 fn forward(bytes: &[u8]) -> Verdict {
     use internal::forward_request::Request;
     message(bytes, |sent: internal::ForwardRequest| match sent.request {
-        Some(Request::Command(forwarded)) => {
-            let read = request_from_bytes(&forwarded.command);
-            if let Ok(command) = &read {
-                let again = request_from_bytes(&request_to_bytes(command)).expect("an encoded request is valid");
-                assert_eq!(again, *command);
-            }
-            Verdict::of(&read)
-        }
+        Some(Request::Command(forwarded)) => Verdict::of(&Write::decode(forwarded.command)),
         Some(Request::Renewals(forwarded)) => {
             let read = deltas::ids_from_deltas(&forwarded.lease_id_deltas);
             if let Ok(ids) = &read {
@@ -183,11 +176,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn log_id(term: u64, index: u64) -> Option<internal::LogId> {
-    Some(internal::LogId {
-        term,
-        leader_id: 0,
-        index,
-    })
+    Some(internal::LogId { term, index })
 }
 
 fn leader() -> Option<internal::Vote> {
@@ -202,10 +191,9 @@ fn record_message(index: u64) -> internal::LogRecord {
     use internal::log_record::Payload;
     internal::LogRecord {
         term: 3,
-        leader_id: 0,
         index,
         payload: Some(match index % 3 {
-            0 => Payload::Entry(roster::wire::log::entry_to_proto(&log_record::entry())),
+            0 => Payload::Entry(log_record::entry()),
             1 => Payload::Blank(internal::Blank {}),
             _ => Payload::Membership(membership()),
         }),
@@ -288,11 +276,7 @@ fn appended_message() -> internal::AppendResponse {
 
 fn command() -> internal::forward_request::Request {
     internal::forward_request::Request::Command(internal::ForwardCommand {
-        command: log_record::entry()
-            .requests
-            .get(1)
-            .map(request_to_bytes)
-            .unwrap_or_default(),
+        command: log_record::entry().commands.swap_remove(1),
         propose_by_ns: 2_000_000_000,
     })
 }

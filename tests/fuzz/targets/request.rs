@@ -7,12 +7,12 @@ use roster::{
         InstanceId,
         limits::{MESSAGE_MAX_BYTES, PAGE_MAX, RECORD_MAX_BYTES, RENEWAL_IDS_MAX},
     },
-    registry::{Command, Request},
+    registry::Command,
     wire::{
         ApiError, FieldErrors, Path,
         field::{VIOLATIONS_MAX, VIOLATIONS_MAX_BYTES},
-        log::{request_from_proto, request_to_proto},
-        request, v1,
+        request::{self, Write, WriteRequest},
+        v1,
     },
 };
 
@@ -25,27 +25,10 @@ type Reader = fn(&[u8]) -> Option<Result<(), FieldErrors>>;
 
 /// The first byte is an index into this list. Add new readers at the end, so that the corpus remains useful.
 const READERS: &[Reader] = &[
-    |bytes| {
-        read(
-            bytes,
-            |message| request::register(message, generated_id),
-            |request| check_write(&request),
-        )
-    },
-    |bytes| {
-        read(
-            bytes,
-            |message| request::batch_register(message, generated_id),
-            |(request, ids)| {
-                assert!(
-                    matches!(&request.command, Command::BatchRegister(batch) if batch.instances.len() == ids.len())
-                );
-                check_write(&request);
-            },
-        )
-    },
-    |bytes| read(bytes, request::update, |request| check_write(&request)),
-    |bytes| read(bytes, request::deregister, |request| check_write(&request)),
+    |bytes| write(bytes, WriteRequest::Register),
+    |bytes| write(bytes, WriteRequest::BatchRegister),
+    |bytes| write(bytes, WriteRequest::Update),
+    |bytes| write(bytes, WriteRequest::Deregister),
     |bytes| read(bytes, request::get, drop),
     |bytes| {
         read(bytes, request::list, |list| {
@@ -62,8 +45,8 @@ const READERS: &[Reader] = &[
         )
     },
     |bytes| read(bytes, request::watch_many, check_watch_many),
-    |bytes| read(bytes, request::grant_lease, |request| check_write(&request)),
-    |bytes| read(bytes, request::revoke_lease, |request| check_write(&request)),
+    |bytes| write(bytes, WriteRequest::GrantLease),
+    |bytes| write(bytes, WriteRequest::RevokeLease),
     |bytes| read(bytes, |message| request::get_lease(&message), drop),
     |bytes| read(bytes, |message| request::list_leases(&message), drop),
     |bytes| {
@@ -72,6 +55,8 @@ const READERS: &[Reader] = &[
         })
     },
     |bytes| read(bytes, |message| request::get_state_hash(&message), drop),
+    |bytes| write(bytes, WriteRequest::ChangeSettings),
+    |bytes| read(bytes, request::get_settings, drop),
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
@@ -97,13 +82,21 @@ fn read<M: Message + Default, T>(
     Some(convert(M::decode(bytes).ok()?).map(check))
 }
 
+fn write<M: Message + Default>(bytes: &[u8], kind: fn(M) -> WriteRequest) -> Option<Result<(), FieldErrors>> {
+    read(
+        bytes,
+        |message| Write::new(kind(message), generated_id),
+        |write| check_write(&write),
+    )
+}
+
 fn generated_id() -> InstanceId {
     InstanceId::parse("made-up").expect("valid name")
 }
 
 /// Checks that an accepted write can be read from the log.
-fn check_write(request: &Request) {
-    let specs = match &request.command {
+fn check_write(write: &Write) {
+    let specs = match &write.request.command {
         Command::Register(register) => std::slice::from_ref(&register.instance),
         Command::BatchRegister(batch) => &batch.instances,
         _ => &[],
@@ -115,8 +108,10 @@ fn check_write(request: &Request) {
             spec.encoded_bytes()
         );
     }
-    let sent = request_to_proto(request);
-    assert_eq!(request_from_proto(sent).expect("an encoded request is valid"), *request);
+    assert_eq!(
+        Write::decode(write.encoded.clone()).expect("an encoded write is valid"),
+        *write
+    );
 }
 
 fn check_watch(watch: &request::Watch) {
@@ -176,10 +171,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn instance() -> Option<v1::Instance> {
-    Some(roster::wire::instance::spec_to_proto(&sample::spec(
-        "web",
-        "10.0.0.7:80",
-    )))
+    Some(sample::instance("web", "10.0.0.7:80"))
 }
 
 fn writes() -> Vec<(u8, Vec<u8>)> {

@@ -8,7 +8,7 @@ use roster::{
         Status, Ttl,
     },
     registry::{InvalidSnapshot, Registry, Settings, SnapshotItem, State},
-    wire::v1,
+    wire::{instance::instance_to_proto, v1},
 };
 
 pub(crate) fn key(service: &str, id: &str) -> InstanceKey {
@@ -39,6 +39,10 @@ pub(crate) fn spec(service: &str, id: &str) -> InstanceSpec {
         status: Status::Draining,
         incarnation: Incarnation(5),
     }
+}
+
+pub(crate) fn instance(service: &str, id: &str) -> v1::Instance {
+    instance_to_proto(&record(service, id, None))
 }
 
 pub(crate) fn record(service: &str, id: &str, lease: Option<u64>) -> Arc<Instance> {

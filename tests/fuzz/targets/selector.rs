@@ -2,21 +2,29 @@
 
 use prost::Message as _;
 use roster::{
-    model::limits::{MATCH_VALUES_MAX, SELECTOR_MATCHES_MAX, SELECTOR_SERVICES_MAX},
-    wire::{
-        Path,
-        selector::{selector_from_proto, selector_to_proto},
-        v1,
+    model::{
+        Selector,
+        limits::{MATCH_VALUES_MAX, SELECTOR_MATCHES_MAX, SELECTOR_SERVICES_MAX},
     },
+    wire::{FieldErrors, request, selector::selector_to_proto, v1},
 };
 
 use super::{Verdict, request::check_errors, sample};
+
+/// Reads a selector as part of a List.
+fn read_selector(selector: v1::Selector) -> Result<Selector, FieldErrors> {
+    let request = v1::ListRequest {
+        selector: Some(selector),
+        ..Default::default()
+    };
+    request::list(request).map(|list| list.selector)
+}
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let Ok(message) = v1::Selector::decode(bytes) else {
         return Verdict::Rejected;
     };
-    let read = selector_from_proto(message, &Path::Root);
+    let read = read_selector(message);
     match &read {
         Err(errors) => check_errors(errors),
         Ok(selector) => {
@@ -30,7 +38,7 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
             if let Some(v1::selector::Scope::Services(services)) = &sent.scope {
                 assert!((1..=SELECTOR_SERVICES_MAX).contains(&services.names.len()));
             }
-            assert_eq!(selector_from_proto(sent, &Path::Root).as_ref(), Ok(selector));
+            assert_eq!(read_selector(sent).as_ref(), Ok(selector));
             for record in [
                 sample::record("web", "1", None),
                 sample::record("api", "a.b:c", Some(7)),

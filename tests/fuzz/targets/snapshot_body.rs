@@ -6,6 +6,7 @@ use roster::{
     registry::{Entry, Registry, SnapshotItem, State},
     wire::{
         DecodeError,
+        log::entry_from_proto,
         snapshot::{ItemReader, write_item},
     },
 };
@@ -29,7 +30,7 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
 fn apply_more_entries(state: State) {
     let mut registry = Registry::from_state(state);
     let clock = registry.state().clock();
-    registry.apply(&log_record::entry());
+    registry.apply(&entry());
     assert_eq!(registry.state().check_invariants(), Ok(()));
     registry.apply(&Entry {
         stamp: LeaseTime(clock.0.saturating_add(1 << 50)),
@@ -52,7 +53,7 @@ fn body(items: impl Iterator<Item = SnapshotItem>) -> Vec<u8> {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut registry = sample::registry(roster::registry::Settings::default());
     let mut bodies = vec![body(registry.state().items())];
-    let mut entry = log_record::entry();
+    let mut entry = entry();
     for step in 0..3 {
         entry.stamp = LeaseTime(LogIndex(step + 1).0 * 4_000_000_000);
         // The last command revokes the lease that the others use. Before it, the state contains leases and instances.
@@ -65,4 +66,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         bodies.push(body(registry.state().items()));
     }
     bodies
+}
+
+fn entry() -> Entry {
+    entry_from_proto(log_record::entry()).expect("the entry is valid")
 }

@@ -3,6 +3,7 @@
 
 pub mod cluster;
 pub mod entries;
+#[allow(dead_code, reason = "the fault harness uses the rest")]
 pub mod naive;
 
 use roster::model::{
@@ -43,8 +44,4 @@ pub fn spec(key: InstanceKey) -> InstanceSpec {
 
 pub fn ttl_ms(ms: u64) -> Ttl {
     Ttl::from_ms(ms).unwrap()
-}
-
-pub fn lease_time_ms(ms: u64) -> LeaseTime {
-    LeaseTime(ms * 1_000_000)
 }

@@ -102,11 +102,7 @@ async fn frozen_disk_confirms_after_thaw() {
 #[tokio::test(start_paused = true)]
 async fn replaced_uncommitted_records_are_not_archived() {
     let marker = |term: u64, index: u64| {
-        let log_id = roster::wire::internal::LogId {
-            term,
-            leader_id: 1,
-            index,
-        };
+        let log_id = roster::wire::internal::LogId { term, index };
         let marked = PeerLog {
             node_id: 0,
             log_id: Some(log_id),

@@ -1,0 +1,55 @@
+//! Writes and entries for tests that call a node or its Raft directly.
+
+use std::time::Duration;
+
+use roster::{
+    model::LeaseTime,
+    wire::{
+        log::Proposal,
+        request::{Write, WriteRequest},
+        time::duration_to_proto,
+        v1,
+    },
+};
+
+/// Returns instance `number` of the service `web`.
+pub(crate) fn instance(number: u64) -> v1::Instance {
+    v1::Instance {
+        key: Some(v1::InstanceKey {
+            namespace: String::new(),
+            service: "web".into(),
+            id: format!("i{number:06}"),
+        }),
+        address: "10.0.0.1".into(),
+        metadata: [("filler".to_owned(), "x".repeat(200))].into(),
+        ..v1::Instance::default()
+    }
+}
+
+pub(crate) fn checked(request: WriteRequest) -> Write {
+    Write::new(request, || unreachable!("each instance has an id")).expect("the request is valid")
+}
+
+/// Returns a write that registers a permanent instance.
+pub(crate) fn register(instance: v1::Instance, request_id: &str) -> Write {
+    checked(WriteRequest::Register(v1::RegisterRequest {
+        instance: Some(instance),
+        hold: Some(v1::register_request::Hold::Permanent(true)),
+        expected_mod_revision: None,
+        request_id: request_id.into(),
+    }))
+}
+
+/// Returns a write that grants a lease for a minute.
+pub(crate) fn grant(lease_id: i64) -> Write {
+    checked(WriteRequest::GrantLease(v1::GrantLeaseRequest {
+        lease_id,
+        ttl: Some(duration_to_proto(Duration::from_secs(60))),
+        request_id: String::new(),
+    }))
+}
+
+/// Returns an entry that registers instance `number`.
+pub(crate) fn register_entry(number: u64) -> Proposal {
+    Proposal::new(LeaseTime(number), number, vec![], vec![register(instance(number), "")])
+}
