@@ -93,7 +93,7 @@ impl Proposer {
     /// Returns a proposer and a handle to it. The leader proposes only while the last quorum acknowledgement is at most
     /// `quorum_timeout` old.
     pub(super) fn new(raft: Raft, clock: Arc<dyn Clock>, quorum_timeout: Duration) -> (Self, ProposerHandle) {
-        let (handle, queues) = ProposerHandle::new(raft.clone());
+        let (handle, queues) = ProposerHandle::new();
         let proposer = Self {
             leadership: raft.leadership(),
             raft,
@@ -206,11 +206,11 @@ impl Proposer {
             self.fail_waiting(Failure::NotLeader(leader));
             return now + LeaseClock::STEP_INTERVAL;
         };
-        self.fail_overdue(term, leader);
         let quorum_heard = self
             .raft
             .last_quorum_ack()
             .is_some_and(|ack| ack.elapsed() <= self.quorum_timeout);
+        self.fail_overdue(term, leader, quorum_heard);
         self.step_clock();
         if !quorum_heard {
             let waiting = !self.writes.is_empty() || !self.renewals.is_empty();
@@ -227,7 +227,7 @@ impl Proposer {
         self.next_wake(now)
     }
 
-    fn fail_overdue(&mut self, term: Term, leader: Option<NodeId>) {
+    fn fail_overdue(&mut self, term: Term, leader: Option<NodeId>, quorum_heard: bool) {
         let now = self.clock.now();
         let failure = |wanted: Option<Term>, propose_by: Duration| {
             if wanted.is_some_and(|wanted| wanted != term) {
@@ -238,12 +238,12 @@ impl Proposer {
                 None
             }
         };
-        let full = !self.writes.is_empty() && !self.raft.quorum_has_space();
+        let full = quorum_heard && !self.writes.is_empty() && !self.raft.quorum_has_space();
         fail_some(
             &mut self.writes,
             |write| {
                 failure(write.term, write.propose_by)
-                    .or_else(|| (full && write.needs_space()).then_some(Failure::DiskFull))
+                    .or_else(|| (full && write.request.command.adds_data()).then_some(Failure::DiskFull))
             },
             |write, failure| drop(write.reply.send(Err(failure))),
         );

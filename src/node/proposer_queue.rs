@@ -16,7 +16,6 @@ use tokio::{
 
 use crate::{
     model::{LeaseId, LogIndex, NodeId, Revision, Term},
-    raft::Raft,
     registry::{CommandReply, RenewalOutcome, Request},
     wire::request::Write,
 };
@@ -60,8 +59,6 @@ pub(super) enum Failure {
 /// A waiting write, and the channel for its reply.
 pub(super) struct WaitingWrite {
     pub(super) request: Request,
-    /// An earlier attempt of the request was applied.
-    is_repeated: bool,
     pub(super) term: Option<Term>,
     /// The deadline on the node's [`Clock`](super::Clock), which includes suspended time.
     pub(super) propose_by: Duration,
@@ -70,13 +67,6 @@ pub(super) struct WaitingWrite {
     pub(super) since: Instant,
     pub(super) reply: oneshot::Sender<Result<(LogIndex, CommandReply), Failure>>,
     _reserved: ReservedBytes,
-}
-
-impl WaitingWrite {
-    /// Returns whether the write may add data to the registry.
-    pub(super) fn needs_space(&self) -> bool {
-        self.request.command.adds_data() && !self.is_repeated
-    }
 }
 
 /// The renewals of one caller, in ascending order and without duplicates.
@@ -92,7 +82,6 @@ pub(super) struct Renewals {
 /// A handle to the proposer.
 #[derive(Clone)]
 pub(super) struct ProposerHandle {
-    raft: Raft,
     writes: mpsc::Sender<WaitingWrite>,
     renewals: mpsc::Sender<Renewals>,
     clock_running: Arc<AtomicBool>,
@@ -133,11 +122,10 @@ impl Drop for ReservedBytes {
 
 impl ProposerHandle {
     /// Returns a handle, and the queues that receive its calls.
-    pub(super) fn new(raft: Raft) -> (Self, Queues) {
+    pub(super) fn new() -> (Self, Queues) {
         let (writes, new_writes) = mpsc::channel(WRITES_MAX);
         let (renewals, new_renewals) = mpsc::channel(RENEWALS_MAX);
         let handle = Self {
-            raft,
             writes,
             renewals,
             clock_running: Arc::default(),
@@ -161,33 +149,10 @@ impl ProposerHandle {
         term: Option<Term>,
         propose_by: Duration,
     ) -> Result<(LogIndex, CommandReply), Failure> {
-        let id = request.id;
-        let written = self.enqueue(request, false, encoded.clone(), term, propose_by).await;
-        match id {
-            // A repeated attempt of an applied write adds nothing, and its caller must learn the first outcome.
-            Some(id) if matches!(written, Err(Failure::DiskFull)) && self.raft.remembers(id).await => {
-                let request = Write::decode(encoded.clone())
-                    .expect("a valid write can be decoded")
-                    .request;
-                self.enqueue(request, true, encoded, term, propose_by).await
-            }
-            _ => written,
-        }
-    }
-
-    async fn enqueue(
-        &self,
-        request: Request,
-        is_repeated: bool,
-        encoded: Bytes,
-        term: Option<Term>,
-        propose_by: Duration,
-    ) -> Result<(LogIndex, CommandReply), Failure> {
         let (reply, answer) = oneshot::channel();
         let share = ReservedBytes::take(&self.waiting_bytes, encoded.len())?;
         let write = WaitingWrite {
             request,
-            is_repeated,
             term,
             propose_by,
             encoded,

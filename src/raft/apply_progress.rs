@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::{
     model::{LeaseTime, LogIndex, Term},
-    registry::State,
+    registry::{Registry, State},
 };
 
 /// The number of renewals after which a snapshot is due at the latest. Renewals are small in the log but slow to
@@ -53,10 +53,11 @@ struct Growth {
     log_bytes: u64,
     renewals: u64,
     instances: usize,
+    remembered_bytes: u64,
     /// The growth that is covered by the snapshot being built, if there is one.
     building: Option<Covered>,
     last_snapshot_bytes: u64,
-    last_snapshot_instances: usize,
+    last_snapshot: Covered,
     /// Set while the disk has little space.
     low_space: bool,
     /// The earliest time of the next snapshot, if the last one ran out of disk space.
@@ -69,6 +70,7 @@ struct Covered {
     log_bytes: u64,
     renewals: u64,
     instances: usize,
+    remembered_bytes: u64,
 }
 
 impl Growth {
@@ -86,12 +88,17 @@ impl Growth {
         freed > due || self.renewals >= SNAPSHOT_AFTER_RENEWALS
     }
 
-    /// Estimates by how much the next snapshot is smaller than the last one because instances were removed.
+    /// Estimates by how much the next snapshot is smaller than the last one because instances were removed or
+    /// requests were forgotten.
     fn removed_bytes(&self) -> u64 {
-        let before = self.last_snapshot_instances as u64;
+        let before = self.last_snapshot.instances as u64;
         let removed = before.saturating_sub(self.instances as u64);
         let part = u128::from(self.last_snapshot_bytes) * u128::from(removed) / u128::from(before.max(1));
-        u64::try_from(part).unwrap_or(u64::MAX)
+        let forgotten = self
+            .last_snapshot
+            .remembered_bytes
+            .saturating_sub(self.remembered_bytes);
+        u64::try_from(part).unwrap_or(u64::MAX).saturating_add(forgotten)
     }
 }
 
@@ -170,9 +177,20 @@ impl ApplyProgress {
         StateAt::Awaited(receiver)
     }
 
-    pub(super) fn set_next_deadline(&self, deadline: Option<LeaseTime>) {
+    /// Records the registry's next deadline and the size of its remembered requests.
+    pub(super) fn observe(&self, registry: &mut Registry) {
+        let remembered_bytes = registry.state().remembered_bytes();
+        // Lease time only advances while there is a deadline, and requests are forgotten by lease time.
+        let forgotten_at = registry
+            .state()
+            .remembered_until()
+            .filter(|_| remembered_bytes > WORTH_FREEING_BYTES);
+        let deadline = registry.next_deadline().or(forgotten_at);
         self.next_deadline
             .store(deadline.map_or(NO_DEADLINE, |deadline| deadline.0), Ordering::Relaxed);
+        let mut growth = lock(&self.growth);
+        growth.remembered_bytes = remembered_bytes;
+        self.notify_if_due(&growth);
     }
 
     pub(super) fn next_deadline(&self) -> Option<LeaseTime> {
@@ -197,6 +215,7 @@ impl ApplyProgress {
             log_bytes: std::mem::take(&mut growth.log_bytes),
             renewals: std::mem::take(&mut growth.renewals),
             instances,
+            remembered_bytes: growth.remembered_bytes,
         });
     }
 
@@ -205,7 +224,7 @@ impl ApplyProgress {
         let mut growth = lock(&self.growth);
         growth.last_snapshot_bytes = bytes;
         if let Some(covered) = growth.building.take() {
-            growth.last_snapshot_instances = covered.instances;
+            growth.last_snapshot = covered;
         }
         self.notify_if_due(&growth);
     }
@@ -269,6 +288,10 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::{super::SNAPSHOT_AFTER_BYTES, *};
+    use crate::{
+        model::{LeaseId, RequestId},
+        registry::{Command, Entry, Request},
+    };
 
     fn awaited(progress: &ApplyProgress, index: u64) -> Option<oneshot::Receiver<State>> {
         match progress.state_at(LogIndex(index), || (LogIndex(0), State::default())) {
@@ -333,6 +356,35 @@ mod tests {
         progress.snapshot_built(50 << 20);
         progress.record_growth(1 << 20, 0, 495);
         assert!(!due(), "a snapshot would free too little");
+    }
+
+    #[test]
+    fn idle_node_frees_space_of_forgotten_requests() {
+        let (progress, mut registry) = (ApplyProgress::new(SNAPSHOT_AFTER_BYTES), Registry::new());
+        let request = |number: u128| Request {
+            id: Some(RequestId(number.to_le_bytes())),
+            ..Command::RevokeLease { lease_id: LeaseId(1) }.into()
+        };
+        registry.apply(&Entry {
+            requests: (0..100_000).map(request).collect(),
+            ..Entry::default()
+        });
+        progress.observe(&mut registry);
+        progress.set_low_space(true);
+        progress.snapshot_begun(0);
+        progress.snapshot_built(registry.state().remembered_bytes());
+        assert!(progress.snapshot_due().now_or_never().is_none());
+
+        let deadline = progress
+            .next_deadline()
+            .expect("lease time must advance without leases");
+        registry.apply(&Entry {
+            stamp: deadline.after(Duration::from_millis(1)),
+            ..Entry::default()
+        });
+        progress.observe(&mut registry);
+        assert!(progress.snapshot_due().now_or_never().is_some());
+        assert_eq!(progress.next_deadline(), None);
     }
 
     #[test]

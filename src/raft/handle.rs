@@ -44,7 +44,7 @@ use super::{
 };
 use crate::{
     blocking,
-    model::{LeaseTime, LogIndex, Member, NodeId, RequestId, Revision, Term},
+    model::{LeaseTime, LogIndex, Member, NodeId, Revision, Term},
     peer::Peers,
     registry::{Applied, State},
     storage::{LogStorage, SnapshotStore},
@@ -357,17 +357,8 @@ impl Raft {
         with_space.is_none_or(|with_space| is_quorum(membership, &with_space))
     }
 
-    /// Returns whether this node has applied a request and still remembers its outcome.
-    pub async fn remembers(&self, request: RequestId) -> bool {
-        let response = self
-            .0
-            .core
-            .with_state_machine(move |machine| std::future::ready(machine.registry().remembers(request)).boxed());
-        // If the node is shutting down, the result doesn't matter any more.
-        response.await.unwrap_or(false)
-    }
-
-    /// Returns the earliest deadline of all leases, as of the last entry that this node has applied.
+    /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. Without leases,
+    /// returns the time at which the remembered requests are forgotten, if they take much space.
     #[must_use]
     pub fn next_deadline(&self) -> Option<LeaseTime> {
         self.0.progress.next_deadline()
@@ -560,19 +551,21 @@ async fn take_snapshots(core: Core, progress: Arc<ApplyProgress>, snapshots: Sna
 
 /// Returns the free and the needed bytes if the disk has no space for a snapshot of `state`. Blocks.
 ///
-/// `estimated` is an upper bound of the snapshot's size. `encoded` caches the real size at a revision, because encoding
-/// a large state takes seconds.
+/// `estimated` is an upper bound of the snapshot's size. `encoded` caches the real size, because encoding a
+/// large state takes seconds.
 fn space_shortage(
     store: &SnapshotStore,
     estimated: u64,
     state: &State,
-    encoded: &mut Option<(Revision, u64)>,
+    encoded: &mut Option<((Revision, u64), u64)>,
 ) -> Option<(u64, u64)> {
     let needed = estimated.saturating_add(SNAPSHOT_HEADROOM_BYTES);
     store.shortage(needed)?;
     // After many removals, the state is much smaller than the last snapshot.
-    let known = encoded.filter(|(revision, _)| *revision == state.revision());
-    let (_, bytes) = *encoded.insert(known.unwrap_or_else(|| (state.revision(), snapshot::encoded_bytes(state))));
+    // It also shrinks without a new revision when requests are forgotten.
+    let version = (state.revision(), state.remembered_bytes() >> 20);
+    let known = encoded.filter(|(measured, _)| *measured == version);
+    let (_, bytes) = *encoded.insert(known.unwrap_or_else(|| (version, snapshot::encoded_bytes(state))));
     let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
     store.shortage(needed).map(|free| (free, needed))
 }

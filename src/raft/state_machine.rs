@@ -82,10 +82,6 @@ impl StateMachine {
         }
     }
 
-    pub(super) fn registry(&self) -> &Registry {
-        &self.registry
-    }
-
     /// Returns an error and stops the node if it doesn't support the format of `state`.
     fn check_format(&self, state: &State) -> io::Result<()> {
         let format = state.format();
@@ -157,7 +153,7 @@ impl StateMachine {
         let Batch { changes, answers } = std::mem::take(batch);
         self.hub
             .publish(self.registry.state().clone(), LogIndex(applied.index()), changes);
-        self.progress.set_next_deadline(self.registry.next_deadline());
+        self.progress.observe(&mut self.registry);
         for (responder, applied) in answers {
             responder.send(applied);
         }
@@ -242,9 +238,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             meta.last_log_id
         );
         self.membership = meta.last_membership.clone();
+        self.progress.observe(&mut self.registry);
         self.progress.snapshot_begun(state.instance_count());
         self.progress.snapshot_built(file.size_bytes);
-        self.progress.set_next_deadline(self.registry.next_deadline());
         self.current = Some((meta.clone(), file.path));
         let index = meta.last_log_id.map_or(0, |last| last.index());
         fail::fail_point!("crash-after-snapshot-settled");

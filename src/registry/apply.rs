@@ -1,7 +1,7 @@
 //! Applies log entries: first lease time and renewals, then the end of the leases that are due, then the commands.
 
 use super::{Applied, Entry, RemoveReason, State, applier::Applier, due::DueHeap, requests::RequestIndex};
-use crate::model::{LeaseTime, RequestId};
+use crate::model::LeaseTime;
 
 /// The maximum number of instances that one entry removes because their leases are due. A lease without instances
 /// counts as one. At least one lease ends, however many instances it holds.
@@ -69,12 +69,6 @@ impl Registry {
             changes,
             revision: self.state.revision,
         }
-    }
-
-    /// Returns whether a request was applied and its outcome is still remembered. Another attempt then changes nothing.
-    #[must_use]
-    pub fn remembers(&self, request: RequestId) -> bool {
-        self.index.find(&self.state.requests, request).is_some()
     }
 
     /// Returns the current state, a consistent version that is cheap to clone.

@@ -19,6 +19,8 @@ pub(super) const REMEMBERED_FOR: Duration = Duration::from_secs(65);
 /// The maximum size of all records in remembered outcomes. Beyond it, the oldest records are dropped. Their requests
 /// are still remembered, so a repeated attempt changes nothing.
 const RECORDS_MAX_BYTES: u64 = 64 << 20;
+/// The typical size of a remembered request in a snapshot, without a record.
+const REQUEST_BYTES: u64 = 64;
 
 /// A request that was applied, and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,6 +145,20 @@ impl Requests {
             last = request.applied_at;
         }
         Ok(())
+    }
+}
+
+impl State {
+    /// Estimates the size of the remembered requests in a snapshot.
+    #[must_use]
+    pub fn remembered_bytes(&self) -> u64 {
+        self.requests.record_bytes + self.requests.len() as u64 * REQUEST_BYTES
+    }
+
+    /// Returns the lease time after which all requests are forgotten, if any are remembered.
+    #[must_use]
+    pub fn remembered_until(&self) -> Option<LeaseTime> {
+        Some(self.requests.recent.back()?.applied_at.after(REMEMBERED_FOR))
     }
 }
 

@@ -139,7 +139,7 @@ impl Reason {
 /// The effect of a failed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WriteOutcome {
-    /// The write had no effect and will have none.
+    /// This attempt had no effect and will have none.
     NotApplied,
     /// The write may have taken effect, or may still do so.
     Unknown,

@@ -27,8 +27,9 @@ fn exhausted_leader_forwards_writes_to_its_successor() {
     });
 }
 
+/// A repeated attempt changes nothing, but it would use up the space that removals need in the log.
 #[test]
-fn full_disks_do_not_reject_repeated_writes() {
+fn repeated_write_is_rejected_until_disks_have_space() {
     run_test(3, HubLimits::default(), 2, async |nodes| {
         let (leader, _, follower) = nodes.leader_and_follower().await;
         let request = |id, number| register(instance(number), id);
@@ -44,7 +45,31 @@ fn full_disks_do_not_reject_repeated_writes() {
             let new = node.write(request("r2", 2), deadline_in(TIMEOUT)).await;
             assert_eq!(new, Err(NodeError::DiskFull));
             let repeated = node.write(request("r1", 1), deadline_in(TIMEOUT)).await;
-            assert_eq!(repeated.as_ref(), Ok(&first));
+            assert_eq!(repeated, Err(NodeError::DiskFull));
         }
+        for node in &nodes.nodes {
+            node.raft().set_disk_space(DiskSpace::Enough);
+        }
+        let repeated = eventually("the write is accepted", async || {
+            follower.write(request("r1", 1), deadline_in(TIMEOUT)).await.ok()
+        });
+        assert_eq!(repeated.await, first);
+    });
+}
+
+/// Clients try another node after `NO_QUORUM`, but not after `DISK_FULL`.
+#[test]
+fn isolated_leader_with_full_disk_reports_no_quorum() {
+    run_test(3, HubLimits::default(), 2, async |nodes| {
+        let (leader, _, _) = nodes.leader_and_follower().await;
+        for follower in nodes.nodes.iter().filter(|node| node.node_id() != leader.node_id()) {
+            follower.raft().shutdown().await;
+        }
+        leader.raft().set_disk_space(DiskSpace::Full);
+        eventually("the leader reports the missing quorum", async || {
+            let written = leader.write(register(instance(1), ""), deadline_in(TIMEOUT)).await;
+            matches!(written, Err(NodeError::NoQuorum { .. })).then_some(())
+        })
+        .await;
     });
 }
