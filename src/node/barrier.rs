@@ -6,7 +6,6 @@
 //! sent. The age of stale responses is measured from that time.
 
 use std::{
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -14,338 +13,211 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::{Instant, Interval},
-};
+use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{Clock, NodeError, forwarder::Forwarder, proposer_queue::Failure};
-use crate::{model::LogIndex, watch::Hub};
+use super::{
+    Clock, NodeError,
+    batch::{self, Batcher, Call, Next, Queue, Sender, Threshold},
+    error::Failure,
+    forwarder::{Forwarder, nanos},
+};
+use crate::{model::LogIndex, raft::Leadership, watch::Hub};
 
 /// The maximum number of waiting reads, of all clients together.
 const WAITING_MAX: usize = 65_536;
-/// The maximum number of rounds in flight: one, and another for reads that a slow round has delayed. With more rounds,
-/// fewer reads would share each of them.
-const IN_FLIGHT_MAX: usize = 2;
-/// The batching window while a round is in flight. After that, the waiting reads start another round.
-const BUSY_BATCHING_WINDOW: Duration = Duration::from_millis(5);
-/// The batching window while no round is in flight. Clients that were just answered often read again within this time.
-const IDLE_BATCHING_WINDOW: Duration = Duration::from_millis(1);
+/// A second round starts only for reads that a slow round has delayed.
+const THRESHOLDS: &[Threshold] = &[
+    Threshold {
+        size: WAITING_MAX,
+        window_ms: 1,
+    },
+    Threshold {
+        size: WAITING_MAX,
+        window_ms: 5,
+    },
+];
 /// The timeout of one request for a read index. The reads of a failed round join the next one.
-const ROUND_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// The delay before the reads of a failed round are tried again. It ends early if the leadership changes.
-const RETRY_AFTER: Duration = Duration::from_millis(20);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which the node requests read indexes without any reads, so that its age stays known.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before such a request after a failed round.
+/// The delay before such a request after a failed round. A node isn't ready before its first successful one.
 const REFRESH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The maximum age of an earlier round that the injected bug accepts for a read.
-#[cfg(feature = "failpoints")]
-const EARLIER_ROUND_MAX: Duration = Duration::from_millis(300);
-
-/// The time at which the last answered request was sent, in nanoseconds. 0 if there is none yet.
+/// The freshness of this node's state.
 #[derive(Debug, Default)]
-struct FreshAsOf(AtomicU64);
-
-/// Whether this node still has to apply the last read index that it received.
-#[derive(Debug, Default)]
-struct Behind(AtomicBool);
-
-/// A handle to the [`Barrier`] task. It also knows the node's age.
-#[derive(Clone)]
-pub(super) struct BarrierHandle {
-    reads: mpsc::Sender<WaitingRead>,
-    forwarder: Forwarder,
-    fresh_as_of: Arc<FreshAsOf>,
-    behind: Arc<Behind>,
-    clock: Arc<dyn Clock>,
+struct Freshness {
+    /// The time at which the latest applied read index was requested, in nanoseconds. 0 if there is none yet.
+    as_of: AtomicU64,
+    /// True while this node hasn't applied the last read index that it received.
+    behind: AtomicBool,
 }
 
-struct WaitingRead {
-    since: Instant,
-    give_up: Instant,
+/// A read that waits for a read index.
+pub(super) struct WaitingRead {
+    deadline: Instant,
     reply: oneshot::Sender<Result<(), NodeError>>,
+}
+
+impl Call for WaitingRead {}
+
+/// A handle to the [`Barrier`] task. It also knows the node's age.
+pub(super) struct BarrierHandle {
+    reads: Sender<WaitingRead>,
+    forwarder: Forwarder,
+    freshness: Arc<Freshness>,
+    clock: Arc<dyn Clock>,
 }
 
 impl BarrierHandle {
     /// Waits until this node's state reflects every write that was acknowledged before the call.
     ///
     /// # Errors
-    /// `NoLeader`, `NoQuorum` or `Behind` if that takes longer than until `give_up`; `Overloaded`; `ShuttingDown`.
-    pub(super) async fn pass(&self, give_up: Instant) -> Result<(), NodeError> {
+    /// `NoLeader`, `NoQuorum` or `Behind` if the deadline passes first; `Overloaded`; `ShuttingDown`.
+    pub(super) async fn pass(&self, deadline: Instant) -> Result<(), NodeError> {
         // Injected bug: linearizable reads return the node's own state without a read index.
         inject_bug!("read-passes-no-barrier" => { return Ok(()); });
         // Injected bug: a read is answered by a round that began before the read arrived.
         inject_bug!("read-index-of-an-earlier-round" => {
-            if self.age().is_some_and(|age| age < EARLIER_ROUND_MAX) {
+            if self.age().is_some_and(|age| age < Duration::from_millis(300)) {
                 return Ok(());
             }
         });
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.reads
-            .try_send(WaitingRead {
-                since: Instant::now(),
-                give_up,
-                reply,
-            })
-            .map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => NodeError::Overloaded { what: "reads" },
-                mpsc::error::TrySendError::Closed(_) => NodeError::ShuttingDown,
-            })?;
-        // The caller gets its response in time, even if the round takes longer.
-        match tokio::time::timeout_at(give_up, answer).await {
-            Ok(answer) => answer.unwrap_or(Err(NodeError::ShuttingDown)),
-            Err(_elapsed) => Err(self.behind.explain(&self.forwarder)),
+            .send(WaitingRead { deadline, reply })
+            .map_err(|failure| failure.into_error("reads", None))?;
+        match tokio::time::timeout_at(deadline, response).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_dropped)) if Instant::now() < deadline => Err(NodeError::ShuttingDown),
+            _ if self.forwarder.leader_id().is_none() => Err(NodeError::NoLeader),
+            _ if self.freshness.behind.load(Ordering::Relaxed) => Err(NodeError::Behind),
+            _ => Err(self.forwarder.explain(Failure::NoQuorum)),
         }
     }
 
     /// Returns an upper bound of the age of this node's state. Returns `None` if the node hasn't heard from a quorum
     /// since it started.
     pub(super) fn age(&self) -> Option<Duration> {
-        let sent = self.fresh_as_of.0.load(Ordering::Acquire);
+        let sent = self.freshness.as_of.load(Ordering::Acquire);
         // Injected bug: stale responses claim to be fresher than they are.
         inject_bug!("age-too-young" => { return Some(Duration::ZERO); });
         (sent != 0).then(|| self.clock.now().saturating_sub(Duration::from_nanos(sent)))
     }
 }
 
-type Round = (Vec<WaitingRead>, Duration, Result<LogIndex, Failure>);
-
 /// The task that requests read indexes for waiting reads.
 pub(super) struct Barrier {
-    route: Forwarder,
+    forwarder: Forwarder,
     hub: Arc<Hub>,
     clock: Arc<dyn Clock>,
-    anchor: Arc<FreshAsOf>,
-    behind: Arc<Behind>,
-    new: mpsc::Receiver<WaitingRead>,
-    waiting: Vec<WaitingRead>,
-    in_flight: FuturesUnordered<BoxFuture<'static, Round>>,
-    /// The earliest time for the next request after a failed one.
-    not_before: Option<Instant>,
-    /// The timer for requests without any reads.
-    refresh_timer: Interval,
-    /// Whether a request is due even if no read is waiting.
-    refresh_due: bool,
-    /// The number of readers when the last round ended: those of the round, and those that were already waiting for the
-    /// next one. Most of them soon read again. One round for all of them costs the same as one for some of them, so the
-    /// next round waits briefly for that many.
-    readers: usize,
+    freshness: Arc<Freshness>,
+    queue: Queue<WaitingRead>,
+    /// The time at which a round is due even if no read is waiting.
+    refresh_at: Instant,
 }
 
 impl Barrier {
     pub(super) fn new(forwarder: Forwarder, hub: Arc<Hub>, clock: Arc<dyn Clock>) -> (Self, BarrierHandle) {
-        let (reads, new) = mpsc::channel(WAITING_MAX);
-        let fresh_as_of = Arc::<FreshAsOf>::default();
-        let behind = Arc::<Behind>::default();
+        let (queue, reads) = Queue::new(WAITING_MAX, THRESHOLDS);
         let handle = BarrierHandle {
             reads,
             forwarder: forwarder.clone(),
-            fresh_as_of: fresh_as_of.clone(),
-            behind: behind.clone(),
+            freshness: Arc::default(),
             clock: clock.clone(),
         };
-        let in_flight = FuturesUnordered::new();
-        let mut refresh_timer = tokio::time::interval(REFRESH_INTERVAL);
-        refresh_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        (
-            Self {
-                route: forwarder,
-                hub,
-                clock,
-                anchor: fresh_as_of,
-                behind,
-                new,
-                waiting: Vec::new(),
-                in_flight,
-                not_before: None,
-                refresh_timer,
-                refresh_due: false,
-                readers: 0,
-            },
-            handle,
-        )
+        let barrier = Self {
+            forwarder,
+            hub,
+            clock,
+            freshness: handle.freshness.clone(),
+            queue,
+            refresh_at: Instant::now(),
+        };
+        (barrier, handle)
     }
 
     /// Runs until `stop` is cancelled. Reads that are still waiting then fail.
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut another_leader = pin!(self.route.another_leader());
-        loop {
-            let forwarder = self.route.clone();
-            let first_give_up = self.waiting.iter().map(|read| read.give_up).min();
-            let not_before = self.not_before;
-            let retry = async move {
-                match not_before {
-                    Some(at) => forwarder.wait_for_change(at).await,
-                    None => std::future::pending().await,
-                }
-            };
-            let overdue = async move {
-                match first_give_up {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
-            let batch_ready = self.batching_window_end();
-            let batch_ready = async move {
-                match batch_ready {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = stop.cancelled() => break,
-                Some(read) = self.new.recv(), if self.waiting.len() < WAITING_MAX => self.waiting.push(read),
-                Some(round) = self.in_flight.next(), if !self.in_flight.is_empty() => self.finish_round(round),
-                // A round in flight updates the age as well.
-                _ = self.refresh_timer.tick() => self.refresh_due |= self.in_flight.is_empty(),
-                () = &mut another_leader => {
-                    another_leader.set(self.route.another_leader());
-                    self.refresh_due = true;
-                }
-                () = retry => self.not_before = None,
-                () = overdue => {}
-                () = batch_ready => {}
-            }
-            while self.waiting.len() < WAITING_MAX
-                && let Ok(read) = self.new.try_recv()
-            {
-                self.waiting.push(read);
-            }
-            self.fail_overdue();
-            let wanted = self.batch_is_ready() || (self.refresh_due && self.in_flight.is_empty());
-            if wanted && self.not_before.is_none() && self.in_flight.len() < IN_FLIGHT_MAX {
-                self.start_round();
-            }
-        }
-        for read in self.waiting {
-            let _reader_left = read.reply.send(Err(NodeError::ShuttingDown));
-        }
+        let leadership = self.forwarder.leadership();
+        drop(batch::run(&mut self, leadership, stop).await);
     }
 
-    /// Returns whether to start a round for the waiting reads. While no round is in flight, a single reader doesn't
-    /// wait for others.
-    fn batch_is_ready(&self) -> bool {
-        let all_are_here = self.in_flight.is_empty() && self.waiting.len() >= self.readers;
-        !self.waiting.is_empty() && (all_are_here || self.batching_window_end().is_some_and(|at| at <= Instant::now()))
-    }
-
-    /// Returns when the batching window of the waiting reads ends. Returns `None` if no round may start for them.
-    fn batching_window_end(&self) -> Option<Instant> {
-        let wait = if self.in_flight.is_empty() {
-            IDLE_BATCHING_WINDOW
-        } else {
-            BUSY_BATCHING_WINDOW
+    /// Answers reads once this node has applied their read index, which was requested at `sent`.
+    fn answer_when_applied(&self, reads: Vec<WaitingRead>, sent: Duration, index: LogIndex) {
+        let latest = reads.iter().map(|read| read.deadline).max();
+        let freshness = self.freshness.clone();
+        let applied = move || {
+            // Rounds may end in another order than they began.
+            freshness.as_of.fetch_max(nanos(sent).max(1), Ordering::AcqRel);
+            freshness.behind.store(false, Ordering::Relaxed);
+            answer(reads, &Ok(()));
         };
-        let first = self.waiting.first()?;
-        (self.not_before.is_none() && self.in_flight.len() < IN_FLIGHT_MAX).then(|| first.since + wait)
-    }
-
-    fn start_round(&mut self) {
-        self.refresh_due = false;
-        let reads = std::mem::take(&mut self.waiting);
-        let forwarder = self.route.clone();
-        // Read the clock before the request is sent, so that the age that is measured from here can only be too large.
-        let sent = self.clock.now();
-        let deadline = Instant::now() + ROUND_TIMEOUT;
-        let replaced = self.route.another_leader();
-        self.in_flight.push(Box::pin(async move {
-            let result = tokio::select! {
-                result = forwarder.read_index(deadline) => result,
-                () = replaced => Err(Failure::Unknown),
-            };
-            (reads, sent, result)
+        if self.hub.view().applied >= index {
+            return applied();
+        }
+        self.freshness.behind.store(true, Ordering::Relaxed);
+        let (hub, deadline) = (
+            self.hub.clone(),
+            latest.unwrap_or_else(|| Instant::now() + ROUND_TIMEOUT),
+        );
+        tokio::spawn(tokio::time::timeout_at(deadline, async move {
+            hub.wait_applied(index).await;
+            applied();
         }));
     }
+}
 
-    fn finish_round(&mut self, (reads, sent, result): Round) {
-        self.readers = reads.len() + self.waiting.len();
-        match result {
-            Ok(index) => {
-                let (hub, fresh_as_of, behind) = (self.hub.clone(), self.anchor.clone(), self.behind.clone());
-                if self.hub.view().applied >= index {
-                    fresh_as_of.advance(sent);
-                    behind.set(false);
-                    for read in reads {
-                        let _reader_left = read.reply.send(Ok(()));
-                    }
-                    return;
-                }
-                let forwarder = self.route.clone();
-                behind.set(true);
-                // Entries are applied independently of this task. Wait for them until the latest deadline of the reads.
-                let give_up = reads
-                    .iter()
-                    .map(|read| read.give_up)
-                    .max()
-                    .unwrap_or_else(|| Instant::now() + ROUND_TIMEOUT);
-                tokio::spawn(async move {
-                    let applied = tokio::time::timeout_at(give_up, hub.wait_applied(index)).await;
-                    if applied.is_ok() {
-                        fresh_as_of.advance(sent);
-                        behind.set(false);
-                    }
-                    let result = applied.map(drop).map_err(|_elapsed| behind.explain(&forwarder));
-                    for read in reads {
-                        let _reader_left = read.reply.send(result.clone());
-                    }
-                });
-            }
-            Err(failure @ (Failure::Overloaded | Failure::ShuttingDown | Failure::DiskFull)) => {
-                let error = self.route.explain(failure);
-                for read in reads {
-                    let _reader_left = read.reply.send(Err(error.clone()));
-                }
-            }
-            Err(Failure::NotLeader(_) | Failure::NoQuorum | Failure::Unknown) => {
-                self.behind.set(false);
-                self.not_before = Some(Instant::now() + RETRY_AFTER);
-                // A node that has just started isn't ready before its first successful round, so try again soon.
-                self.refresh_timer.reset_after(REFRESH_RETRY_DELAY);
-                self.waiting.extend(reads);
-            }
-        }
+impl Batcher for Barrier {
+    type Finished = (Vec<WaitingRead>, Duration, Result<LogIndex, Failure>);
+
+    async fn receive(&mut self) {
+        self.queue.receive().await;
     }
 
-    fn fail_overdue(&mut self) {
+    fn next(&mut self, in_flight: usize) -> Next<Self::Finished> {
+        self.queue.receive_ready();
         let now = Instant::now();
-        if self.waiting.iter().all(|read| read.give_up > now) {
-            return;
+        let due = self
+            .queue
+            .due(in_flight)
+            .or((in_flight == 0).then_some(self.refresh_at));
+        if due.is_none_or(|due| due > now) {
+            return Next::Wait(due);
         }
-        let error = self.behind.explain(&self.route);
-        let (overdue, waiting) = std::mem::take(&mut self.waiting)
-            .into_iter()
-            .partition(|read| read.give_up <= now);
-        self.waiting = waiting;
-        let overdue: Vec<WaitingRead> = overdue;
-        for read in overdue {
-            let _reader_left = read.reply.send(Err(error.clone()));
+        self.refresh_at = now + REFRESH_INTERVAL;
+        let reads = self.queue.take(usize::MAX, Call::size);
+        // Read the clock before the request is sent, so that the age that is measured from here can only be too large.
+        let sent = self.clock.now();
+        let forwarder = self.forwarder.clone();
+        Next::Batch(Box::pin(async move {
+            let round = forwarder.read_index(now + ROUND_TIMEOUT);
+            (reads, sent, forwarder.until_leader_changes(round).await)
+        }))
+    }
+
+    fn finish(&mut self, (mut reads, sent, result): Self::Finished) {
+        self.queue.finished(reads.len());
+        match result {
+            Ok(index) => self.answer_when_applied(reads, sent, index),
+            Err(Failure::ShuttingDown) => answer(reads, &Err(NodeError::ShuttingDown)),
+            Err(_) => {
+                self.freshness.behind.store(false, Ordering::Relaxed);
+                self.refresh_at = self.refresh_at.min(Instant::now() + REFRESH_RETRY_DELAY);
+                reads.retain(|read| !read.reply.is_closed());
+                self.queue.retry(reads);
+            }
         }
+    }
+
+    fn leadership_changed(&mut self, _: &Leadership) {
+        self.queue.resume();
+        self.refresh_at = Instant::now();
     }
 }
 
-impl Behind {
-    fn set(&self, behind: bool) {
-        self.0.store(behind, Ordering::Relaxed);
-    }
-
-    /// Returns the error of a read whose time is up.
-    fn explain(&self, forwarder: &Forwarder) -> NodeError {
-        match forwarder.leader_id() {
-            None => NodeError::NoLeader,
-            Some(_) if self.0.load(Ordering::Relaxed) => NodeError::Behind,
-            Some(_) => forwarder.explain(Failure::NoQuorum),
-        }
-    }
-}
-
-impl FreshAsOf {
-    /// Moves the time forward, but never back: rounds may end in another order than they began.
-    fn advance(&self, sent: Duration) {
-        let nanos = u64::try_from(sent.as_nanos()).unwrap_or(u64::MAX).max(1);
-        self.0.fetch_max(nanos, Ordering::AcqRel);
+fn answer(reads: Vec<WaitingRead>, result: &Result<(), NodeError>) {
+    for read in reads {
+        let _reader_left = read.reply.send(result.clone());
     }
 }

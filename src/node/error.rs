@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::{
     model::{NodeName, Revision},
+    raft::{ProposeError, ReadIndexError},
     registry::Rejection,
 };
 
@@ -86,4 +87,56 @@ pub enum NodeError {
 
 fn describe(age: Option<Duration>) -> String {
     age.map_or_else(|| "of unknown age".to_owned(), |age| format!("up to {age:?} old"))
+}
+
+/// The reason why the leader has no result for one attempt of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// Not applied: this node doesn't lead, or not in the requested term.
+    NotLeader,
+    /// Not applied: there was no quorum before the deadline.
+    NoQuorum,
+    /// Not applied: too many calls are waiting.
+    Overloaded,
+    /// Not applied: the node is shutting down.
+    ShuttingDown,
+    /// Not applied: no quorum of the voters has free disk space.
+    DiskFull,
+    /// The call may still be applied.
+    Unknown,
+}
+
+impl Failure {
+    /// Returns the caller's error. `calls` names the kind of call, and `leader` is the one that this node follows.
+    pub(super) fn into_error(self, calls: &'static str, leader: Option<NodeName>) -> NodeError {
+        match self {
+            Self::NotLeader if leader.is_none() => NodeError::NoLeader,
+            Self::NotLeader | Self::NoQuorum => NodeError::NoQuorum { leader },
+            Self::Overloaded => NodeError::Overloaded { what: calls },
+            Self::ShuttingDown => NodeError::ShuttingDown,
+            Self::DiskFull => NodeError::DiskFull,
+            Self::Unknown => NodeError::LeaderChanged,
+        }
+    }
+}
+
+impl From<ProposeError> for Failure {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NotLeader { .. } => Self::NotLeader,
+            ProposeError::NoQuorum => Self::NoQuorum,
+            ProposeError::Unknown => Self::Unknown,
+            ProposeError::ShuttingDown => Self::ShuttingDown,
+        }
+    }
+}
+
+impl From<ReadIndexError> for Failure {
+    fn from(error: ReadIndexError) -> Self {
+        match error {
+            ReadIndexError::NotLeader { .. } => Self::NotLeader,
+            ReadIndexError::NoQuorum => Self::NoQuorum,
+            ReadIndexError::ShuttingDown => Self::ShuttingDown,
+        }
+    }
 }

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Clock, proposer_queue::ProposerHandle};
+use super::{Clock, proposer::ProposerHandle};
 use crate::{
     model::{Member, NodeId, Term},
     peer::Peers,

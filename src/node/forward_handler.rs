@@ -4,8 +4,8 @@ use std::{fmt::Display, time::Duration};
 
 use super::{
     Node,
-    forwarder::{CALL_TIMEOUT, failure_to_proto, nanos, read_failure},
-    proposer_queue::Failure,
+    error::Failure,
+    forwarder::{CALL_TIMEOUT, failure_to_proto, nanos},
 };
 use crate::{
     model::{LogIndex, NodeId, Term},
@@ -24,7 +24,7 @@ impl Node {
         let ForwardRequest { seq, term, request } = request;
         let response = match request {
             Some(request) => self.forwarded_request(from, Term(term), request).await,
-            None => Err(Failure::NotLeader(None)),
+            None => Err(Failure::NotLeader),
         };
         let response = response.unwrap_or_else(|failure| Response::Failure(failure_to_proto(failure)));
         ForwardResponse {
@@ -41,9 +41,9 @@ impl Node {
         match request {
             Request::ConfirmLeader(_) => match self.0.raft.confirm_leader(term, from) {
                 Some(last) => Ok(Response::ConfirmedThrough(last.0)),
-                None => Err(Failure::NotLeader(self.0.forwarder.leader_id())),
+                None => Err(Failure::NotLeader),
             },
-            _ if !leads => Err(Failure::NotLeader(self.0.forwarder.leader_id())),
+            _ if !leads => Err(Failure::NotLeader),
             Request::Command(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
                 let write = Write::decode(forwarded.command).map_err(|error| undecodable(from, &error))?;
@@ -67,7 +67,7 @@ impl Node {
                 };
                 match tokio::time::timeout(CALL_TIMEOUT, index).await {
                     Ok(Ok(index)) => Ok(Response::ReadIndex(index.0)),
-                    Ok(Err(error)) => Err(read_failure(&error)),
+                    Ok(Err(error)) => Err(error.into()),
                     Err(_elapsed) => Err(Failure::NoQuorum),
                 }
             }

@@ -10,14 +10,15 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     Clock, NodeError,
+    error::Failure,
     leader_clock::LeaderClock,
-    proposer_queue::{Failure, ProposerHandle},
+    proposer::{ProposerHandle, RenewalResults},
 };
 use crate::{
-    model::{LogIndex, Member, NodeId, Revision, Term},
+    model::{LogIndex, Member, NodeId, Term},
     peer::{Forwarded, PeerError, Peers},
     raft::{Leadership, Raft},
-    registry::{CommandReply, RenewalOutcome},
+    registry::CommandReply,
     wire::{
         deltas,
         internal::{
@@ -56,7 +57,7 @@ pub(super) struct Forwarder {
 /// The current leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Leader {
-    Local(Term),
+    Local,
     Remote(NodeId, Term),
     Unknown,
 }
@@ -83,7 +84,7 @@ impl Forwarder {
     fn leader(&self) -> Leader {
         let leadership = self.leadership.borrow();
         match leadership.leader {
-            Some(leader) if leader == self.node_id => Leader::Local(leadership.term),
+            Some(leader) if leader == self.node_id => Leader::Local,
             Some(leader) => Leader::Remote(leader, leadership.term),
             None => Leader::Unknown,
         }
@@ -104,25 +105,27 @@ impl Forwarder {
         self.leadership.borrow().term
     }
 
-    /// Returns a future that completes when this node knows another leader than it does now, or the same one in another
-    /// term.
-    pub(super) fn another_leader(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut leadership = self.leadership.clone();
-        let before = {
-            let now = leadership.borrow();
-            (now.term, now.leader)
-        };
-        async move {
-            let other = |now: &Leadership| now.leader.is_some() && (now.term, now.leader) != before;
-            if leadership.wait_for(other).await.is_err() {
-                // Raft has stopped, so no other leader will appear.
-                std::future::pending::<()>().await;
-            }
+    pub(super) fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.clone()
+    }
+
+    /// Runs a call to the leader, but abandons it when this node learns of another leader or term. A leader that has
+    /// been replaced responds late or never.
+    pub(super) async fn until_leader_changes<T>(
+        &self,
+        call: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let mut leadership = self.leadership();
+        let identity = |leadership: &Leadership| (leadership.term, leadership.leader);
+        let before = identity(&leadership.borrow());
+        tokio::select! {
+            result = call => result,
+            Ok(_) = leadership.wait_for(|now| now.leader.is_some() && identity(now) != before) => Err(Failure::Unknown),
         }
     }
 
     /// Waits until the leadership changes, but at most for a short time and not beyond `until`.
-    pub(super) async fn wait_for_change(&self, until: Instant) {
+    async fn wait_for_change(&self, until: Instant) {
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
         let soon = until.min(Instant::now() + RETRY_EVERY);
@@ -152,7 +155,7 @@ impl Forwarder {
                 Err(_elapsed) => return Err(self.no_response_error()),
             };
             match failure {
-                Failure::NotLeader(_) | Failure::NoQuorum if Instant::now() < give_up => {
+                Failure::NotLeader | Failure::NoQuorum if Instant::now() < give_up => {
                     self.wait_for_change(give_up).await;
                 }
                 failure => return Err(self.explain(failure)),
@@ -168,7 +171,7 @@ impl Forwarder {
     /// Returns the error of a write that was sent but not answered in time, as far as this node can tell the reason.
     fn no_response_error(&self) -> NodeError {
         let quorum_answers = match self.leader() {
-            Leader::Local(_) => self
+            Leader::Local => self
                 .raft
                 .last_quorum_ack()
                 .is_some_and(|ack| ack.elapsed() <= QUORUM_LOST_AFTER),
@@ -190,7 +193,7 @@ impl Forwarder {
         propose_by: Duration,
     ) -> Result<(LogIndex, CommandReply), Failure> {
         match self.leader() {
-            Leader::Local(_) => {
+            Leader::Local => {
                 let decode = || Write::decode(encoded.clone()).expect("a valid write can be decoded");
                 self.proposer
                     .write(write.take().unwrap_or_else(decode), None, propose_by)
@@ -211,7 +214,7 @@ impl Forwarder {
                     }
                 }
             }
-            Leader::Unknown => Err(Failure::NotLeader(None)),
+            Leader::Unknown => Err(Failure::NotLeader),
         }
     }
 
@@ -221,10 +224,10 @@ impl Forwarder {
         &self,
         ids: Vec<crate::model::LeaseId>,
         deadline: Instant,
-    ) -> Result<(Vec<RenewalOutcome>, Revision), Failure> {
+    ) -> Result<RenewalResults, Failure> {
         let propose_by = self.on_clock(deadline);
         match self.leader() {
-            Leader::Local(_) => self.proposer.renew(ids, None, propose_by).await,
+            Leader::Local => self.proposer.renew(ids, None, propose_by).await,
             Leader::Remote(leader, term) => {
                 let request = |propose_by_ns| {
                     Request::Renewals(ForwardRenewals {
@@ -240,7 +243,7 @@ impl Forwarder {
                     }
                 }
             }
-            Leader::Unknown => Err(Failure::NotLeader(None)),
+            Leader::Unknown => Err(Failure::NotLeader),
         }
     }
 
@@ -260,7 +263,7 @@ impl Forwarder {
                 // Every response of the leader contains its clock reading, whether it contains a read index or not.
                 let _index = self.read_index(Instant::now() + left()).await;
                 let converted = self.leader_clock.convert(leader, term, propose_by);
-                converted.ok_or(Failure::NotLeader(None))?
+                converted.ok_or(Failure::NotLeader)?
             }
         };
         self.forward(leader, term, request(nanos(on_leaders_clock)), left())
@@ -271,9 +274,9 @@ impl Forwarder {
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<LogIndex, Failure> {
         let left = deadline.saturating_duration_since(Instant::now());
         match self.leader() {
-            Leader::Local(_) => match tokio::time::timeout(left, self.raft.read_index()).await {
+            Leader::Local => match tokio::time::timeout(left, self.raft.read_index()).await {
                 Ok(Ok(index)) => Ok(index),
-                Ok(Err(error)) => Err(read_failure(&error)),
+                Ok(Err(error)) => Err(error.into()),
                 Err(_elapsed) => Err(Failure::NoQuorum),
             },
             Leader::Remote(leader, term) => {
@@ -287,7 +290,7 @@ impl Forwarder {
                     Ok(_) | Err(_) => Err(Failure::NoQuorum),
                 }
             }
-            Leader::Unknown => Err(Failure::NotLeader(None)),
+            Leader::Unknown => Err(Failure::NotLeader),
         }
     }
 
@@ -299,12 +302,12 @@ impl Forwarder {
                 self.leader_clock.observe(leader, term, clock, self.clock.now());
                 Ok(response)
             }
-            Err(PeerError::NotSent(_)) => Err(Failure::NotLeader(None)),
+            Err(PeerError::NotSent(_)) => Err(Failure::NotLeader),
             Err(PeerError::Full) => Err(Failure::Overloaded),
             // Injected bug: a call that may have been applied is reported as not applied, and retried.
             Err(_) => Err(inject_bug!(
                 "unknown-called-not-applied",
-                Failure::NotLeader(None),
+                Failure::NotLeader,
                 Failure::Unknown
             )),
         }
@@ -312,16 +315,7 @@ impl Forwarder {
 
     /// Returns the caller's error for a failure that isn't retried.
     pub(super) fn explain(&self, failure: Failure) -> NodeError {
-        let (leader, leading) = (self.leader_id(), self.leader_member());
-        let leader_name = leading.map(|member| member.name.clone());
-        match failure {
-            Failure::NotLeader(_) if leader.is_none() => NodeError::NoLeader,
-            Failure::NotLeader(_) | Failure::NoQuorum => NodeError::NoQuorum { leader: leader_name },
-            Failure::Overloaded => NodeError::Overloaded { what: "writes" },
-            Failure::ShuttingDown => NodeError::ShuttingDown,
-            Failure::DiskFull => NodeError::DiskFull,
-            Failure::Unknown => NodeError::LeaderChanged,
-        }
+        failure.into_error("writes", self.leader_member().map(|leader| leader.name.clone()))
     }
 }
 
@@ -329,21 +323,13 @@ pub(super) fn nanos(clock: Duration) -> u64 {
     u64::try_from(clock.as_nanos()).unwrap_or(u64::MAX)
 }
 
-pub(super) fn read_failure(error: &crate::raft::ReadIndexError) -> Failure {
-    match error {
-        crate::raft::ReadIndexError::NotLeader { leader } => Failure::NotLeader(*leader),
-        crate::raft::ReadIndexError::NoQuorum => Failure::NoQuorum,
-        crate::raft::ReadIndexError::ShuttingDown => Failure::ShuttingDown,
-    }
-}
-
 fn failure_from_proto(failure: &ForwardFailure) -> Failure {
     match failure.kind() {
-        Kind::NotLeader => Failure::NotLeader(Some(NodeId(failure.leader_id)).filter(|id| id.0 != 0)),
-        Kind::NoQuorum | Kind::TimedOut => Failure::NoQuorum,
+        Kind::NotLeader => Failure::NotLeader,
+        Kind::NoQuorum => Failure::NoQuorum,
         Kind::Overloaded => Failure::Overloaded,
         // The leader is shutting down and transfers its leadership. Its successor will accept the call.
-        Kind::ShuttingDown => Failure::NotLeader(None),
+        Kind::ShuttingDown => Failure::NotLeader,
         Kind::DiskFull => Failure::DiskFull,
         Kind::Unknown | Kind::Unspecified => Failure::Unknown,
     }
@@ -351,16 +337,13 @@ fn failure_from_proto(failure: &ForwardFailure) -> Failure {
 
 /// Converts a failure for the node that forwarded the call.
 pub(super) fn failure_to_proto(failure: Failure) -> ForwardFailure {
-    let (kind, leader) = match failure {
-        Failure::NotLeader(leader) => (Kind::NotLeader, leader),
-        Failure::NoQuorum => (Kind::NoQuorum, None),
-        Failure::Overloaded => (Kind::Overloaded, None),
-        Failure::ShuttingDown => (Kind::ShuttingDown, None),
-        Failure::DiskFull => (Kind::DiskFull, None),
-        Failure::Unknown => (Kind::Unknown, None),
+    let kind = match failure {
+        Failure::NotLeader => Kind::NotLeader,
+        Failure::NoQuorum => Kind::NoQuorum,
+        Failure::Overloaded => Kind::Overloaded,
+        Failure::ShuttingDown => Kind::ShuttingDown,
+        Failure::DiskFull => Kind::DiskFull,
+        Failure::Unknown => Kind::Unknown,
     };
-    ForwardFailure {
-        kind: kind.into(),
-        leader_id: leader.map_or(0, |id| id.0),
-    }
+    ForwardFailure { kind: kind.into() }
 }

@@ -11,6 +11,7 @@
 //! machine.
 
 mod barrier;
+mod batch;
 pub mod bootstrap;
 mod clock;
 mod error;
@@ -22,7 +23,6 @@ mod injected_bugs;
 mod leader_clock;
 mod pins;
 mod proposer;
-mod proposer_queue;
 mod renewals;
 mod status;
 
@@ -36,8 +36,7 @@ use self::{
     format::FormatUpgrade,
     forwarder::{Forwarder, UNAVAILABLE_AFTER},
     pins::Pins,
-    proposer::Proposer,
-    proposer_queue::ProposerHandle,
+    proposer::{Proposer, ProposerHandle},
     renewals::{RenewalMerger, RenewalMergerHandle},
 };
 pub use self::{

@@ -1,211 +1,138 @@
-//! Merges the renewals of many clients into a few messages.
+//! Merges the renewals of many clients into a few messages for the leader.
 //!
-//! All waiting renewals are merged into one ascending list, which is sent to the leader, whichever node that is. A few
-//! such lists may be in flight at the same time. A list that fails is sent to the next leader, because renewing twice
-//! does no harm.
-//!
-//! If a renewal isn't confirmed in time, its client receives `Unconfirmed` and can renew at another node. This node
-//! still sends the renewal to the next leader.
+//! A message that fails is sent to the next leader, because renewing twice does no harm. If a renewal isn't confirmed in
+//! time, its client receives `Unconfirmed` and can renew at another node. This node still sends it to the next leader.
 
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
-use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::Instant,
-};
+use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     NodeError,
+    batch::{self, Batcher, Call, Next, Queue, Sender, Threshold},
+    error::Failure,
     forwarder::Forwarder,
-    proposer_queue::{Failure, fill_a_batch},
+    proposer::{ENTRY_MAX_RENEWALS, RenewalResults, merge_ids, results_for},
 };
-use crate::{
-    model::{LeaseId, Revision},
-    registry::RenewalOutcome,
-};
+use crate::{model::LeaseId, raft::Leadership};
 
-/// The maximum number of waiting renewal messages, of all clients together.
+/// The maximum number of waiting requests, of all clients together.
 const WAITING_MAX: usize = 65_536;
-/// The maximum number of merged lists in flight.
-const IN_FLIGHT_MAX: usize = 4;
-/// The maximum number of lists in flight for which the next list may be short. With more in flight, renewals are merged
-/// until they make a long list, or until a response arrives.
-const SHORT_IN_FLIGHT_MAX: usize = 2;
-/// The maximum number of ids in a merged list.
-const MERGED_MAX: usize = 100_000;
-/// The maximum number of leases in messages whose clients no longer wait. Beyond it, the oldest such messages are
-/// dropped.
-const UNCONFIRMED_MAX: usize = MERGED_MAX;
-/// The timeout of a merged list.
-const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay before a failed list is sent again. It ends early if the leadership changes.
-const RETRY_AFTER: Duration = Duration::from_millis(25);
+/// The first two messages don't wait, because the leader batches them again.
+const THRESHOLDS: &[Threshold] = &[
+    Threshold { size: 0, window_ms: 0 },
+    Threshold { size: 0, window_ms: 0 },
+    Threshold {
+        size: 256,
+        window_ms: 100,
+    },
+    Threshold {
+        size: 256,
+        window_ms: 100,
+    },
+];
+/// The maximum number of renewals whose clients no longer wait. Beyond it, the oldest are dropped.
+const UNCONFIRMED_MAX: usize = ENTRY_MAX_RENEWALS;
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The renewals of one client, and the channel for their results.
-struct ClientRenewals {
+/// The renewals of one client.
+pub(super) struct ClientRenewals {
     ids: Vec<LeaseId>,
-    reply: oneshot::Sender<(Vec<RenewalOutcome>, Revision)>,
+    reply: oneshot::Sender<RenewalResults>,
+}
+
+impl Call for ClientRenewals {
+    fn size(&self) -> usize {
+        self.ids.len()
+    }
 }
 
 /// A handle to the [`RenewalMerger`] task.
-#[derive(Clone)]
-pub(super) struct RenewalMergerHandle(mpsc::Sender<ClientRenewals>);
+pub(super) struct RenewalMergerHandle(Sender<ClientRenewals>);
 
 impl RenewalMergerHandle {
     /// Renews `ids` and returns the results in the same order. Returns `None` if they aren't confirmed before `until`.
     ///
     /// # Errors
     /// `Overloaded` if too many renewals are waiting; `ShuttingDown`.
-    pub(super) async fn renew(
-        &self,
-        ids: Vec<LeaseId>,
-        until: Instant,
-    ) -> Result<Option<(Vec<RenewalOutcome>, Revision)>, NodeError> {
-        let (reply, answer) = oneshot::channel();
+    pub(super) async fn renew(&self, ids: Vec<LeaseId>, until: Instant) -> Result<Option<RenewalResults>, NodeError> {
+        let (reply, response) = oneshot::channel();
         self.0
-            .try_send(ClientRenewals { ids, reply })
-            .map_err(|error| match error {
-                mpsc::error::TrySendError::Full(_) => NodeError::Overloaded { what: "renewals" },
-                mpsc::error::TrySendError::Closed(_) => NodeError::ShuttingDown,
-            })?;
-        Ok(tokio::time::timeout_at(until, answer).await.ok().and_then(Result::ok))
+            .send(ClientRenewals { ids, reply })
+            .map_err(|failure| failure.into_error("renewals", None))?;
+        Ok(tokio::time::timeout_at(until, response).await.ok().and_then(Result::ok))
     }
 }
-
-type MergedResult = (
-    Vec<ClientRenewals>,
-    Vec<LeaseId>,
-    Result<(Vec<RenewalOutcome>, Revision), Failure>,
-);
 
 /// The task that merges renewals.
 pub(super) struct RenewalMerger {
     forwarder: Forwarder,
-    new: mpsc::Receiver<ClientRenewals>,
-    waiting: VecDeque<ClientRenewals>,
-    in_flight: FuturesUnordered<BoxFuture<'static, MergedResult>>,
-    not_before: Option<Instant>,
+    queue: Queue<ClientRenewals>,
 }
 
 impl RenewalMerger {
     pub(super) fn new(forwarder: Forwarder) -> (Self, RenewalMergerHandle) {
-        let (sender, new) = mpsc::channel(WAITING_MAX);
-        let renewals = Self {
-            forwarder,
-            new,
-            waiting: VecDeque::new(),
-            in_flight: FuturesUnordered::new(),
-            not_before: None,
-        };
-        (renewals, RenewalMergerHandle(sender))
+        let (queue, sender) = Queue::new(WAITING_MAX, THRESHOLDS);
+        (Self { forwarder, queue }, RenewalMergerHandle(sender))
     }
 
     /// Runs until `stop` is cancelled. Renewals that are still waiting then remain unconfirmed.
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        loop {
-            let forwarder = self.forwarder.clone();
-            let not_before = self.not_before;
-            let retry = async move {
-                match not_before {
-                    Some(at) => forwarder.wait_for_change(at).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                Some(waiting) = self.new.recv(), if self.waiting.len() < WAITING_MAX => self.waiting.push_back(waiting),
-                Some(outcome) = self.in_flight.next(), if !self.in_flight.is_empty() => self.finish_list(outcome),
-                () = retry => self.not_before = None,
-            }
-            while self.waiting.len() < WAITING_MAX
-                && let Ok(waiting) = self.new.try_recv()
-            {
-                self.waiting.push_back(waiting);
-            }
-            if self.not_before.is_none() && !self.waiting.is_empty() {
-                if self.forwarder.leader_id().is_some() {
-                    self.send_merged();
-                } else {
-                    self.not_before = Some(Instant::now() + RETRY_AFTER);
-                    self.drop_oldest_unconfirmed();
-                }
-            }
+        let leadership = self.forwarder.leadership();
+        drop(batch::run(&mut self, leadership, stop).await);
+    }
+
+    /// Tries again later, without the oldest unconfirmed renewals if there are too many.
+    fn retry(&mut self, clients: Vec<ClientRenewals>) {
+        self.queue.retry(clients);
+        let unconfirmed = self.queue.calls().filter(|client| client.reply.is_closed());
+        let mut excess = unconfirmed
+            .map(Call::size)
+            .sum::<usize>()
+            .saturating_sub(UNCONFIRMED_MAX);
+        self.queue.remove(|client| {
+            (excess > 0 && client.reply.is_closed()).then(|| excess = excess.saturating_sub(client.size()))
+        });
+    }
+}
+
+impl Batcher for RenewalMerger {
+    type Finished = (Vec<ClientRenewals>, Vec<LeaseId>, Result<RenewalResults, Failure>);
+
+    async fn receive(&mut self) {
+        self.queue.receive().await;
+    }
+
+    fn next(&mut self, in_flight: usize) -> Next<Self::Finished> {
+        self.queue.receive_ready();
+        let (now, due) = (Instant::now(), self.queue.due(in_flight));
+        if due.is_none_or(|due| due > now) {
+            return Next::Wait(due);
+        }
+        if self.forwarder.leader_id().is_none() {
+            self.retry(Vec::new());
+            return Next::Wait(self.queue.due(in_flight));
+        }
+        let clients = self.queue.take(ENTRY_MAX_RENEWALS, Call::size);
+        let ids = merge_ids(clients.iter().map(|client| &client.ids));
+        let forwarder = self.forwarder.clone();
+        Next::Batch(Box::pin(async move {
+            let renewing = forwarder.renew(ids.clone(), now + MESSAGE_TIMEOUT);
+            (clients, ids, forwarder.until_leader_changes(renewing).await)
+        }))
+    }
+
+    fn finish(&mut self, (clients, ids, result): Self::Finished) {
+        let Ok((outcomes, revision)) = result else {
+            return self.retry(clients);
+        };
+        for client in clients {
+            let _client_left = client.reply.send((results_for(&client.ids, &ids, &outcomes), revision));
         }
     }
 
-    /// Returns whether to send the next list: always while few lists are in flight, later only if it is long enough.
-    fn may_send(&self) -> bool {
-        let under_way = self.in_flight.len();
-        let lists = || self.waiting.iter().map(|waiting| waiting.ids.as_slice());
-        !self.waiting.is_empty()
-            && (under_way < SHORT_IN_FLIGHT_MAX || (under_way < IN_FLIGHT_MAX && fill_a_batch(lists())))
-    }
-
-    fn send_merged(&mut self) {
-        while self.may_send() {
-            let (mut clients, mut ids) = (Vec::new(), Vec::new());
-            while let Some(next) = self
-                .waiting
-                .pop_front_if(|next| ids.is_empty() || ids.len() + next.ids.len() <= MERGED_MAX)
-            {
-                ids.extend_from_slice(&next.ids);
-                clients.push(next);
-            }
-            let until = Instant::now() + RENEW_TIMEOUT;
-            ids.sort_unstable();
-            ids.dedup();
-            let forwarder = self.forwarder.clone();
-            // A leader that has been replaced responds late or never, and renewing twice does no harm.
-            let replaced = self.forwarder.another_leader();
-            self.in_flight.push(Box::pin(async move {
-                let result = tokio::select! {
-                    result = forwarder.renew(ids.clone(), until) => result,
-                    () = replaced => Err(Failure::Unknown),
-                };
-                (clients, ids, result)
-            }));
-        }
-    }
-
-    fn finish_list(&mut self, (clients, ids, result): MergedResult) {
-        match result {
-            Ok((renewals, revision)) => {
-                for client in clients {
-                    let of = |id| ids.binary_search(id).ok().and_then(|at| renewals.get(at)).copied();
-                    let results = client
-                        .ids
-                        .iter()
-                        .map(|id| of(id).unwrap_or(RenewalOutcome::NotFound))
-                        .collect();
-                    let _client_left = client.reply.send((results, revision));
-                }
-            }
-            Err(_) => {
-                self.not_before = Some(Instant::now() + RETRY_AFTER);
-                // Put them in front, because they have waited longest.
-                for client in clients.into_iter().rev() {
-                    self.waiting.push_front(client);
-                }
-                self.drop_oldest_unconfirmed();
-            }
-        }
-    }
-
-    /// Drops the oldest renewals whose clients no longer wait, if these have too many leases.
-    fn drop_oldest_unconfirmed(&mut self) {
-        let is_unconfirmed = |waiting: &ClientRenewals| waiting.reply.is_closed();
-        let unconfirmed = self.waiting.iter().filter(|waiting| is_unconfirmed(waiting));
-        let mut left: usize = unconfirmed.map(|waiting| waiting.ids.len()).sum();
-        if left > UNCONFIRMED_MAX {
-            self.waiting.retain(|waiting| {
-                let keep = !is_unconfirmed(waiting) || left <= UNCONFIRMED_MAX;
-                if !keep {
-                    left -= waiting.ids.len();
-                }
-                keep
-            });
-        }
+    fn leadership_changed(&mut self, _: &Leadership) {
+        self.queue.resume();
     }
 }

@@ -163,7 +163,7 @@ impl Writer {
     fn duration(&mut self, tag: u32, duration: Duration) {
         let duration = duration_to_proto(duration);
         self.message(tag, |written| {
-            written.seconds_and_nanos(duration.seconds, duration.nanos)
+            written.seconds_and_nanos(duration.seconds, duration.nanos);
         });
     }
 

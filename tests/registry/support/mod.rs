@@ -7,7 +7,7 @@ pub mod entries;
 pub mod naive;
 
 use roster::model::{
-    Incarnation, InstanceId, InstanceKey, InstanceSpec, LeaseTime, Metadata, Namespace, ServiceName, Status, Tags, Ttl,
+    Incarnation, InstanceId, InstanceKey, InstanceSpec, Metadata, Namespace, ServiceName, Status, Tags, Ttl,
 };
 
 /// Parses `service/id` in the default namespace, or `namespace/service/id`.

@@ -1,0 +1,369 @@
+//! Batches concurrent calls, because a log entry or a round trip costs about the same for one call as for a hundred.
+//!
+//! Calls wait in a [`Queue`]. A batch is due when enough of them are waiting, or when the first one has waited for the
+//! batching window. The queue has one such [`Threshold`] for each number of batches in flight. While none is in flight,
+//! it expects only as many calls as there were when the last batch ended, so a lone caller never waits.
+//!
+//! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
+//! give it a [`Batcher`]. ADR 11 has the reasons.
+
+use std::{collections::VecDeque, time::Duration};
+
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::error::Failure;
+use crate::raft::Leadership;
+
+/// The time after which the callers of the last batch are no longer expected to call again.
+const QUIET_AFTER: Duration = Duration::from_millis(20);
+/// The delay before the calls of a failed batch are tried again.
+const RETRY_AFTER: Duration = Duration::from_millis(20);
+
+/// Turns waiting calls into batches, and answers them.
+pub(super) trait Batcher {
+    /// The calls of a batch and its result.
+    type Finished;
+
+    /// Waits for new calls. It must be safe to cancel.
+    async fn receive(&mut self);
+
+    /// Starts a batch if one is due.
+    fn next(&mut self, in_flight: usize) -> Next<Self::Finished>;
+
+    /// Answers the calls of a batch, or queues them again.
+    fn finish(&mut self, batch: Self::Finished);
+
+    /// Handles a new leader or term.
+    fn leadership_changed(&mut self, leadership: &Leadership);
+}
+
+/// The decision of a [`Batcher`].
+pub(super) enum Next<T> {
+    /// A batch has started.
+    Batch(BoxFuture<'static, T>),
+    /// No batch is due until something happens, or until this time.
+    Wait(Option<Instant>),
+}
+
+/// Runs a batcher until `stop` is cancelled or Raft stops. Returns the batches that are still in flight.
+pub(super) async fn run<B: Batcher>(
+    batcher: &mut B,
+    mut leadership: watch::Receiver<Leadership>,
+    stop: CancellationToken,
+) -> FuturesUnordered<BoxFuture<'static, B::Finished>> {
+    let mut in_flight = FuturesUnordered::new();
+    batcher.leadership_changed(&leadership.borrow_and_update());
+    loop {
+        let wake = match batcher.next(in_flight.len()) {
+            Next::Batch(batch) => {
+                in_flight.push(batch);
+                continue;
+            }
+            Next::Wait(until) => until,
+        };
+        tokio::select! {
+            () = stop.cancelled() => return in_flight,
+            changed = leadership.changed() => match changed {
+                Ok(()) => batcher.leadership_changed(&leadership.borrow_and_update()),
+                Err(_stopped) => return in_flight,
+            },
+            () = batcher.receive() => {}
+            Some(batch) = in_flight.next() => batcher.finish(batch),
+            () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+        }
+    }
+}
+
+/// A call that can share a batch with others.
+pub(super) trait Call {
+    /// Returns how much the call counts towards a [`Threshold`].
+    fn size(&self) -> usize {
+        1
+    }
+}
+
+/// The total size of calls that makes a batch due, and the maximum time that a call waits for that.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Threshold {
+    pub(super) size: usize,
+    pub(super) window_ms: u64,
+}
+
+/// The sending side of a [`Queue`].
+pub(super) struct Sender<C>(mpsc::Sender<(Instant, C)>);
+
+impl<C> Clone for Sender<C> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<C> Sender<C> {
+    /// Queues a call, or fails with `Overloaded` or `ShuttingDown`.
+    pub(super) fn send(&self, call: C) -> Result<(), Failure> {
+        self.0.try_send((Instant::now(), call)).map_err(|error| match error {
+            mpsc::error::TrySendError::Full(_) => Failure::Overloaded,
+            mpsc::error::TrySendError::Closed(_) => Failure::ShuttingDown,
+        })
+    }
+}
+
+/// The calls that wait for a batch, with the times of their arrival.
+pub(super) struct Queue<C> {
+    thresholds: &'static [Threshold],
+    incoming: mpsc::Receiver<(Instant, C)>,
+    waiting: VecDeque<(Instant, C)>,
+    /// The total size of `waiting`.
+    size: usize,
+    /// The size of the last batch, plus that of the calls that were waiting when it ended.
+    expected: usize,
+    last_finished: Instant,
+    paused_until: Option<Instant>,
+}
+
+impl<C: Call> Queue<C> {
+    /// Creates a queue. `thresholds[n]` applies while `n` batches are in flight, so their number limits those.
+    pub(super) fn new(capacity: usize, thresholds: &'static [Threshold]) -> (Self, Sender<C>) {
+        let (sender, incoming) = mpsc::channel(capacity);
+        let queue = Self {
+            thresholds,
+            incoming,
+            waiting: VecDeque::new(),
+            size: 0,
+            expected: 0,
+            last_finished: Instant::now(),
+            paused_until: None,
+        };
+        (queue, Sender(sender))
+    }
+
+    /// Waits for a new call. Safe to cancel.
+    pub(super) async fn receive(&mut self) {
+        if self.has_space()
+            && let Some(call) = self.incoming.recv().await
+        {
+            return self.push(call);
+        }
+        std::future::pending::<()>().await;
+    }
+
+    /// Adds the calls that have already arrived.
+    pub(super) fn receive_ready(&mut self) {
+        while self.has_space()
+            && let Ok(call) = self.incoming.try_recv()
+        {
+            self.push(call);
+        }
+    }
+
+    fn has_space(&self) -> bool {
+        self.waiting.len() < self.incoming.max_capacity()
+    }
+
+    fn push(&mut self, (arrived, call): (Instant, C)) {
+        self.size += call.size();
+        self.waiting.push_back((arrived, call));
+    }
+
+    /// Returns the waiting calls, oldest first.
+    pub(super) fn calls(&self) -> impl Iterator<Item = &C> {
+        self.waiting.iter().map(|(_, call)| call)
+    }
+
+    /// Returns when the next batch is due. Returns `None` if no call waits, or too many batches are in flight.
+    pub(super) fn due(&self, in_flight: usize) -> Option<Instant> {
+        let &(arrived, _) = self.waiting.front()?;
+        let &Threshold { size, window_ms } = self.thresholds.get(in_flight)?;
+        let (enough, since) = match in_flight {
+            0 if arrived > self.last_finished + QUIET_AFTER => (0, arrived),
+            // Calls that waited for a batch also wait for its callers. Otherwise, two halves of the callers would
+            // alternate forever, each with its own batches.
+            0 => (size.min(self.expected), arrived.max(self.last_finished)),
+            _ => (size, arrived),
+        };
+        let due = if self.size >= enough {
+            arrived
+        } else {
+            since + Duration::from_millis(window_ms)
+        };
+        Some(due).max(self.paused_until)
+    }
+
+    /// Removes the oldest calls, as long as their total `cost` is at most `budget`. The first one always fits.
+    pub(super) fn take(&mut self, budget: usize, cost: impl Fn(&C) -> usize) -> Vec<C> {
+        let (mut calls, mut total) = (Vec::new(), 0);
+        while let Some((_, call)) = self
+            .waiting
+            .pop_front_if(|(_, call)| calls.is_empty() || total + cost(call) <= budget)
+        {
+            total += cost(&call);
+            self.size -= call.size();
+            calls.push(call);
+        }
+        calls
+    }
+
+    /// Removes the calls for which `reason` returns something, and returns them with it.
+    pub(super) fn remove<R>(&mut self, mut reason: impl FnMut(&C) -> Option<R>) -> Vec<(C, R)> {
+        // This runs often, and rarely finds anything.
+        let found = self
+            .calls()
+            .enumerate()
+            .find_map(|(at, call)| Some((at, reason(call)?)));
+        let Some((at, first)) = found else {
+            return Vec::new();
+        };
+        let (mut removed, mut first) = (Vec::new(), Some(first));
+        for (arrived, call) in self.waiting.split_off(at) {
+            self.size -= call.size();
+            match first.take().or_else(|| reason(&call)) {
+                Some(reason) => removed.push((call, reason)),
+                None => self.push((arrived, call)),
+            }
+        }
+        removed
+    }
+
+    /// Records that a batch has ended. `size` is that of its calls from this queue.
+    pub(super) fn finished(&mut self, size: usize) {
+        if size > 0 {
+            self.expected = size + self.size;
+            self.last_finished = Instant::now();
+        }
+    }
+
+    /// Puts the calls of a failed batch in front of the others, and pauses the queue briefly.
+    pub(super) fn retry(&mut self, calls: Vec<C>) {
+        let now = Instant::now();
+        for call in calls.into_iter().rev() {
+            self.size += call.size();
+            self.waiting.push_front((now, call));
+        }
+        self.paused_until = Some(now + RETRY_AFTER);
+    }
+
+    /// Ends the pause after a failed batch.
+    pub(super) fn resume(&mut self) {
+        self.paused_until = None;
+    }
+
+    /// Rejects further calls, and returns all that are waiting.
+    pub(super) fn close(mut self) -> impl Iterator<Item = C> {
+        self.incoming.close();
+        let incoming = std::iter::from_fn(move || self.incoming.try_recv().ok());
+        self.waiting.into_iter().chain(incoming).map(|(_, call)| call)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const THRESHOLDS: &[Threshold] = &[Threshold { size: 8, window_ms: 2 }, Threshold { size: 4, window_ms: 5 }];
+
+    impl Call for u32 {}
+
+    struct Harness(Queue<u32>, Sender<u32>);
+
+    impl Harness {
+        /// Returns a queue whose last batch has just ended.
+        fn after_batch_of(size: usize) -> Self {
+            let (mut queue, sender) = Queue::new(10, THRESHOLDS);
+            queue.finished(size);
+            Self(queue, sender)
+        }
+
+        fn send(&mut self, calls: std::ops::Range<u32>) {
+            calls.for_each(|call| self.1.send(call).unwrap());
+            self.0.receive_ready();
+        }
+
+        fn wait_ms(&self, in_flight: usize) -> Option<u128> {
+            Some(self.0.due(in_flight)?.duration_since(Instant::now()).as_millis())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lone_caller_does_not_wait() {
+        let mut queue = Harness::after_batch_of(1);
+        assert_eq!(queue.wait_ms(0), None);
+        queue.send(0..1);
+        assert_eq!(queue.wait_ms(0), Some(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_call_after_quiet_period_does_not_wait() {
+        let mut queue = Harness::after_batch_of(5);
+        advance(2 * QUIET_AFTER).await;
+        queue.send(0..1);
+        assert_eq!(queue.wait_ms(0), Some(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_wait_for_callers_of_last_batch() {
+        let mut queue = Harness::after_batch_of(0);
+        queue.send(0..2);
+        advance(Duration::from_millis(3)).await;
+        queue.0.finished(2);
+        queue.send(2..3);
+        assert_eq!(queue.wait_ms(0), Some(2));
+        queue.send(3..4);
+        assert_eq!(queue.wait_ms(0), Some(0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn threshold_depends_on_batches_in_flight() {
+        let mut queue = Harness::after_batch_of(100);
+        queue.send(0..3);
+        assert_eq!(
+            [0, 1, 2].map(|batches| queue.wait_ms(batches)),
+            [Some(2), Some(5), None]
+        );
+        queue.send(3..8);
+        assert_eq!(
+            [0, 1, 2].map(|batches| queue.wait_ms(batches)),
+            [Some(0), Some(0), None]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_batch_is_retried_first_after_pause() {
+        let mut queue = Harness::after_batch_of(0);
+        queue.send(0..5);
+        let batch = queue.0.take(2, |_| 1);
+        assert_eq!(batch, [0, 1]);
+        queue.0.retry(batch);
+        assert_eq!(queue.wait_ms(0), Some(RETRY_AFTER.as_millis()));
+        queue.0.resume();
+        assert_eq!(queue.wait_ms(0), Some(0));
+        assert_eq!(queue.0.take(2, |_| 9), [0], "one call always fits");
+    }
+
+    #[test]
+    fn removing_calls_keeps_order() {
+        let mut queue = Harness::after_batch_of(0);
+        queue.send(0..5);
+        assert_eq!(
+            queue.0.remove(|call| (call % 2 == 1).then_some(call * 10)),
+            [(1, 10), (3, 30)]
+        );
+        assert_eq!((queue.0.size, queue.0.take(9, |_| 1)), (3, vec![0, 2, 4]));
+    }
+
+    #[test]
+    fn full_or_closed_queue_rejects_calls() {
+        let mut queue = Harness::after_batch_of(0);
+        queue.send(0..10);
+        queue.send(10..20);
+        assert_eq!(queue.1.send(20), Err(Failure::Overloaded));
+        assert!(queue.0.close().eq(0..20));
+        assert_eq!(queue.1.send(20), Err(Failure::ShuttingDown));
+    }
+}
