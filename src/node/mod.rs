@@ -50,8 +50,8 @@ use crate::{
     peer::Peers,
     raft::Raft,
     registry::{Outcome, RenewalOutcome, State},
-    watch::{Hub, ResetReason, Start, Watch, WatchError},
-    wire::request::Write,
+    watch::{Hub, Start, Watch, WatchError},
+    wire::request::{Consistency, ReadOptions, WatchStart, Write},
 };
 
 /// The maximum time until a renewal is either confirmed or reported as unconfirmed.
@@ -106,17 +106,6 @@ struct Inner {
     tasks: TaskTracker,
 }
 
-/// The consistency that a read requires.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReadOptions {
-    /// Whether to answer from this node's own state, which may be old.
-    pub stale: bool,
-    /// For stale reads, the maximum age of the state.
-    pub max_age: Option<Duration>,
-    /// The revision that the node must have reached before it answers.
-    pub min_revision: Revision,
-}
-
 /// A consistent version of the registry, and its age.
 #[derive(Clone, Debug)]
 pub struct Read {
@@ -136,31 +125,6 @@ pub enum Renewed {
     Known(RenewalOutcome),
     /// The renewal wasn't confirmed in time. It may still take effect.
     Unconfirmed,
-}
-
-/// An open watch.
-#[derive(Debug)]
-pub struct NodeWatch {
-    /// The stream of changes.
-    pub watch: Watch,
-    /// The reason for a snapshot that the caller didn't request: its position belongs to another cluster.
-    pub reset: Option<ResetReason>,
-}
-
-/// The start of a watch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum WatchStart {
-    /// Start with a snapshot of everything selected.
-    Snapshot,
-    /// Start after a position.
-    After {
-        /// The cluster of the position. If it isn't this node's cluster, the watch is reset.
-        cluster_id: Option<ClusterId>,
-        /// The revision of the position.
-        revision: Revision,
-    },
-    /// Start with the next change.
-    Now,
 }
 
 impl Node {
@@ -277,17 +241,18 @@ impl Node {
     /// `NoLeader`, `NoQuorum`, `Behind`, `TooStale`, `RevisionInFuture`, `Overloaded`, `ShuttingDown`.
     pub async fn read(&self, options: ReadOptions, deadline: Instant) -> Result<Read, NodeError> {
         let give_up = give_up(deadline);
-        if !options.stale {
+        let min_revision = options.min_revision.unwrap_or_default();
+        let Consistency::Stale { max_age } = options.consistency else {
             self.0.barrier.pass(give_up).await?;
             let state = self.state();
-            check_present(options.min_revision, &state)?;
+            check_present(min_revision, &state)?;
             return Ok(Read {
                 state,
                 stale: false,
                 age: None,
             });
-        }
-        self.refresh_if_needed(options, give_up).await?;
+        };
+        self.refresh_if_needed(min_revision, max_age, give_up).await?;
         // Read the age before the state: entries that are applied in between can only make the age too large.
         let age = self.0.barrier.age();
         Ok(Read {
@@ -298,12 +263,17 @@ impl Node {
     }
 
     /// Passes the read barrier if this node's state doesn't satisfy a stale read yet.
-    async fn refresh_if_needed(&self, options: ReadOptions, give_up: Instant) -> Result<(), NodeError> {
-        if options.min_revision > self.revision() {
+    async fn refresh_if_needed(
+        &self,
+        min_revision: Revision,
+        max_age: Option<Duration>,
+        give_up: Instant,
+    ) -> Result<(), NodeError> {
+        if min_revision > self.revision() {
             self.0.barrier.pass(give_up).await?;
-            check_present(options.min_revision, &self.state())?;
+            check_present(min_revision, &self.state())?;
         }
-        let Some(max_age) = options.max_age else { return Ok(()) };
+        let Some(max_age) = max_age else { return Ok(()) };
         let fresh = |age: Option<Duration>| age.is_some_and(|age| age <= max_age);
         if !fresh(self.0.barrier.age()) {
             // The age shows whether the leader responded.
@@ -320,30 +290,23 @@ impl Node {
     ///
     /// # Errors
     /// `RevisionInFuture`, `TooManyWatches`, `ShuttingDown`, and the errors of the read barrier.
-    pub async fn watch(
-        &self,
-        selector: Selector,
-        start: WatchStart,
-        deadline: Instant,
-    ) -> Result<NodeWatch, NodeError> {
+    pub async fn watch(&self, selector: Selector, start: WatchStart, deadline: Instant) -> Result<Watch, NodeError> {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
         }
-        let (start, reset) = match start {
-            WatchStart::Snapshot => (Start::Snapshot, None),
-            WatchStart::Now => (Start::Now, None),
-            WatchStart::After { cluster_id, .. } if cluster_id != Some(self.0.cluster_id) => {
-                (Start::Snapshot, Some(ResetReason::OtherCluster))
-            }
-            WatchStart::After { revision, .. } => {
+        let start = match start {
+            WatchStart::Snapshot => Start::Snapshot,
+            WatchStart::Now => Start::Now,
+            WatchStart::After(position) if position.cluster_id != self.0.cluster_id => Start::OtherCluster,
+            WatchStart::After(Position { revision, .. }) => {
                 if revision > self.revision() {
                     self.0.barrier.pass(give_up(deadline)).await?;
                 }
-                (Start::After(revision), None)
+                Start::After(revision)
             }
         };
         match self.0.hub.watch(selector, start) {
-            Ok(watch) => Ok(NodeWatch { watch, reset }),
+            Ok(watch) => Ok(watch),
             Err(WatchError::TooMany { limit }) => Err(NodeError::TooManyWatches { limit }),
             Err(WatchError::RevisionInFuture { asked, present }) => Err(NodeError::RevisionInFuture { asked, present }),
         }

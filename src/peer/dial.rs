@@ -28,8 +28,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PING_EVERY: Duration = Duration::from_millis(500);
 /// The timeout for the response to a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time after which a connection is closed if nothing arrives on it.
-pub const SILENCE_MAX: Duration = Duration::from_millis(2_500);
 /// The timeout for `Hello` and `Found` calls.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of bytes that may be in transit on a stream. It is enough for an append of maximum size.

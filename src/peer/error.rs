@@ -24,15 +24,6 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// Returns whether the request may have taken effect, or may still do so.
-    #[must_use]
-    pub fn outcome_unknown(&self) -> bool {
-        match self {
-            Self::NotSent(_) | Self::Full | Self::Remote(_) => false,
-            Self::Broken | Self::TimedOut => true,
-        }
-    }
-
     /// Classifies the status of a unary call, which comes from the transport or from the other node.
     pub(super) fn from_status(status: Status) -> Self {
         match status.code() {

@@ -7,7 +7,7 @@
 //! sent; or it was sent, and its outcome is unknown. This module never retries. If a request was not sent, the caller
 //! can send it elsewhere.
 //!
-//! A connection on which nothing arrives is closed within [`SILENCE_MAX`]. Every queue is bounded. This module doesn't
+//! A connection on which nothing arrives is closed within 2.5 s. Every queue is bounded. This module doesn't
 //! interpret messages and doesn't know the leader.
 
 mod accept;
@@ -17,7 +17,7 @@ mod forward;
 mod metadata;
 mod serve;
 
-pub use dial::{ConnectionClass, Peers, PeersConfig, SILENCE_MAX};
+pub use dial::{ConnectionClass, Peers, PeersConfig};
 pub use error::PeerError;
 pub use forward::{ForwardConnection, Forwarded};
 pub use metadata::check_metadata;

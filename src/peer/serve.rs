@@ -137,8 +137,7 @@ impl PeerService {
     }
 
     /// Returns the service for tonic, with the message limits of the peer port.
-    #[must_use]
-    pub fn into_server(self) -> PeerServer<Self> {
+    fn into_server(self) -> PeerServer<Self> {
         PeerServer::new(self)
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
             .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES)

@@ -1,14 +1,15 @@
 //! Serves `/livez`, `/readyz` and `/metrics` on the client port, and keeps the gRPC health service up to date.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use axum::{Router, extract::State, http::StatusCode, response::IntoResponse, routing::get};
 use tokio::{sync::watch, time::Instant};
 
-use super::metrics::Metrics;
+use super::metrics;
 use crate::{
-    node::{Node, ReadOptions},
+    node::Node,
     service::{HealthReporter, Readiness},
+    wire::request::ReadOptions,
 };
 
 /// The maximum duration of a readiness check.
@@ -18,19 +19,13 @@ const READY_AGE: Duration = Duration::from_secs(2);
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-#[derive(Clone)]
-struct Shared {
-    node: Node,
-    metrics: Arc<Metrics>,
-}
-
 /// Returns the routes of a running node.
-pub(super) fn router(node: Node, metrics: Arc<Metrics>) -> Router {
+pub(super) fn router(node: Node) -> Router {
     Router::new()
         .route("/livez", get(live))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics_page))
-        .with_state(Shared { node, metrics })
+        .with_state(node)
 }
 
 /// Returns the same routes for a node that has no cluster yet: it is live but not ready.
@@ -47,19 +42,15 @@ async fn live() -> &'static str {
 }
 
 /// Performs a linearizable read, because a ready node must be able to answer one.
-async fn ready(State(shared): State<Shared>) -> impl IntoResponse {
-    match shared
-        .node
-        .read(ReadOptions::default(), Instant::now() + READY_WITHIN)
-        .await
-    {
+async fn ready(State(node): State<Node>) -> impl IntoResponse {
+    match node.read(ReadOptions::default(), Instant::now() + READY_WITHIN).await {
         Ok(_) => (StatusCode::OK, "ok\n".to_owned()),
         Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
     }
 }
 
-async fn metrics_page(State(shared): State<Shared>) -> impl IntoResponse {
-    ([(http::header::CONTENT_TYPE, METRICS_TYPE)], shared.metrics.page())
+async fn metrics_page(State(node): State<Node>) -> impl IntoResponse {
+    ([(http::header::CONTENT_TYPE, METRICS_TYPE)], metrics::page(&node))
 }
 
 /// Updates the health service from the node's state until the node stops.

@@ -1,13 +1,8 @@
 //! The metrics of a node, in the text format that Prometheus scrapes.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicI64, AtomicU64},
-};
-
 use prometheus_client::{
     encoding::text::encode,
-    metrics::{counter::Counter, gauge::Gauge},
+    metrics::{counter::ConstCounter, gauge::ConstGauge},
     registry::Registry,
 };
 
@@ -17,112 +12,47 @@ use crate::{
     telemetry,
 };
 
-type IntGauge = Gauge<i64, AtomicI64>;
-type Seconds = Gauge<f64, AtomicU64>;
-
-/// The metrics of a node. Most of them are gauges, which are set for each scrape.
-pub(super) struct Metrics {
-    node: Node,
-    registry: Mutex<Registry>,
-    leader: IntGauge,
-    has_leader: IntGauge,
-    term: IntGauge,
-    log_index: IntGauge,
-    applied_index: IntGauge,
-    revision: IntGauge,
-    instances: IntGauge,
-    leases: IntGauge,
-    watches: IntGauge,
-    lease_clock_running: IntGauge,
-    disk_full: IntGauge,
-    log_lines_dropped: Counter,
-    age: Seconds,
-    uptime: Seconds,
-}
-
-impl Metrics {
-    pub(super) fn new(node: Node) -> Self {
-        let mut registry = Registry::with_prefix("roster");
-        let mut int_gauge = |name: &str, help: &str| {
-            let gauge = IntGauge::default();
-            registry.register(name, help, gauge.clone());
-            gauge
-        };
-        let leader = int_gauge("is_leader", "1 while this node leads");
-        let has_leader = int_gauge("has_leader", "1 while this node knows a leader");
-        let term = int_gauge("term", "The current Raft term of this node");
-        let log_index = int_gauge("log_index", "The index of the last log entry");
-        let applied_index = int_gauge("applied_index", "The index of the last applied entry");
-        let revision = int_gauge("revision", "The registry's revision on this node");
-        let instances = int_gauge("instances", "Registered instances");
-        let leases = int_gauge("leases", "Leases");
-        let watches = int_gauge("watches", "Open watches on this node");
-        let lease_clock_running = int_gauge("lease_clock_running", "1 while lease time advances");
-        let disk_full = int_gauge("disk_full", "1 while this node's disk counts as full");
-        let log_lines_dropped = Counter::default();
-        registry.register(
-            "log_lines_dropped",
-            "Log lines that were dropped because nobody read the output",
-            log_lines_dropped.clone(),
-        );
-        let (age, uptime) = (Seconds::default(), Seconds::default());
-        registry.register(
-            "state_age_seconds",
-            "Upper bound of the age of this node's state; -1 if unknown",
-            age.clone(),
-        );
-        registry.register("uptime_seconds", "The time since this node started", uptime.clone());
-        Self {
-            node,
-            registry: Mutex::new(registry),
-            leader,
-            has_leader,
-            term,
-            log_index,
-            applied_index,
-            revision,
-            instances,
-            leases,
-            watches,
-            lease_clock_running,
-            disk_full,
-            log_lines_dropped,
-            age,
-            uptime,
-        }
+/// Returns the current metrics of a node.
+pub(super) fn page(node: &Node) -> String {
+    let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
+    let disk_full = node.raft().disk_space() >= DiskSpace::Full;
+    let age = node.age().map_or(-1.0, |age| age.as_secs_f64());
+    #[rustfmt::skip] // a table is easiest to read with one row per line
+    let (gauges, seconds, counters) = ([
+        ("is_leader", "1 while this node leads", u64::from(status.role == Role::Leader)),
+        ("has_leader", "1 while this node knows a leader", status.leader.is_some().into()),
+        ("term", "The current Raft term of this node", node.term().0),
+        ("log_index", "The index of the last log entry", status.log_index.0),
+        ("applied_index", "The index of the last applied entry", status.applied_index.0),
+        ("revision", "The registry's revision on this node", state.revision().0),
+        ("instances", "Registered instances", state.instance_count() as u64),
+        ("leases", "Leases", state.lease_count() as u64),
+        ("watches", "Open watches on this node", hub.watches as u64),
+        ("watch_queued_bytes", "The size of the changes that wait for watchers", hub.queued_bytes),
+        ("watch_history_changes", "The changes that this node keeps for watches", hub.history_changes as u64),
+        ("watch_history_bytes", "The size of the changes that this node keeps for watches", hub.history_bytes as u64),
+        ("watch_oldest_revision", "The oldest revision after which a watch can resume", hub.history_floor.0),
+        ("lease_clock_running", "1 while lease time advances", status.lease_clock_running.into()),
+        ("disk_full", "1 while this node's disk counts as full", disk_full.into()),
+    ], [
+        ("state_age_seconds", "Upper bound of the age of this node's state; -1 if unknown", age),
+        ("uptime_seconds", "The time since this node started", status.uptime.as_secs_f64()),
+    ], [
+        ("watch_overflows", "Times that the queue of a slow watcher overflowed", hub.lagged),
+        ("watch_resets", "Times that a watcher received a snapshot instead of changes", hub.resets),
+        ("log_lines_dropped", "Log lines that were dropped because nobody read the output", telemetry::dropped_lines()),
+    ]);
+    let mut registry = Registry::with_prefix("roster");
+    for (name, help, value) in gauges {
+        registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
     }
-
-    /// Returns the current metrics as text.
-    pub(super) fn page(&self) -> String {
-        let status = self.node.status();
-        let state = self.node.state();
-        self.leader.set(i64::from(status.role == Role::Leader));
-        self.has_leader.set(i64::from(status.leader.is_some()));
-        self.term.set(signed(self.node.term().0));
-        self.log_index.set(signed(status.log_index.0));
-        self.applied_index.set(signed(status.applied_index.0));
-        self.revision.set(signed(state.revision().0));
-        self.instances.set(signed(state.instance_count() as u64));
-        self.leases.set(signed(state.lease_count() as u64));
-        self.watches.set(signed(self.node.hub().stats().watches as u64));
-        self.lease_clock_running.set(i64::from(status.lease_clock_running));
-        self.disk_full
-            .set(i64::from(self.node.raft().disk_space() >= DiskSpace::Full));
-        let dropped = telemetry::dropped_lines();
-        self.log_lines_dropped
-            .inc_by(dropped.saturating_sub(self.log_lines_dropped.get()));
-        self.age.set(self.node.age().map_or(-1.0, |age| age.as_secs_f64()));
-        self.uptime.set(status.uptime.as_secs_f64());
-        let mut page = String::new();
-        let registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
-        // Writing to a String can't fail. An incomplete page would also lack its end marker.
-        if encode(&mut page, &registry).is_err() {
-            tracing::error!("could not write the metrics page");
-        }
-        page
+    for (name, help, value) in seconds {
+        registry.register(name, help, ConstGauge::new(value));
     }
-}
-
-fn signed(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
+    for (name, help, value) in counters {
+        registry.register(name, help, ConstCounter::new(value));
+    }
+    let mut page = String::new();
+    encode(&mut page, &registry).expect("writing to a string can't fail");
+    page
 }

@@ -10,7 +10,6 @@ use super::{
     ServerError,
     bootstrap_service::BootstrapService,
     disk, http,
-    metrics::Metrics,
     node_storage::NodeStorage,
     ports::{Listeners, Ports},
     watchdog,
@@ -167,9 +166,8 @@ impl RunningNode {
         ));
         tasks.spawn(disk::monitor(node.clone(), data, log.clone(), fatal.clone()));
         tasks.spawn_on(watchdog::monitor(node.clone(), fatal.clone()), raft_runtime);
-        let metrics = Arc::new(Metrics::new(node.clone()));
         let api = Api::new(node.clone(), ports.health_service.clone());
-        ports.clients.set(api.and(http::router(node.clone(), metrics)));
+        ports.clients.set(api.and(http::router(node.clone())));
     }
 
     /// Returns the address that clients connect to.

@@ -16,12 +16,12 @@ use tonic::{Request, Status, metadata::MetadataMap};
 use super::status::{CallKind, bad_write, error_status};
 use crate::{
     model::{InstanceId, Revision},
-    node::{Node, NodeError, Read, ReadOptions},
+    node::{Node, NodeError, Read},
     registry::Outcome,
     wire::{
         ApiError, Reason,
         header::Header,
-        request::{self, Consistency, Write, WriteRequest},
+        request::{ReadOptions, Write, WriteRequest},
     },
 };
 
@@ -97,17 +97,7 @@ pub(super) fn header(node: &Node, revision: Revision, freshness: Freshness) -> H
 }
 
 /// Returns a version of the registry that is as fresh as `options` require.
-pub(super) async fn read(node: &Node, options: request::ReadOptions, deadline: Instant) -> Result<Read, Status> {
-    let (stale, max_age) = match options.consistency {
-        Consistency::Linearizable => (false, None),
-        Consistency::Stale { max_age } => (true, max_age),
-    };
-    let min_revision = options.min_revision.unwrap_or_default();
-    let options = ReadOptions {
-        stale,
-        max_age,
-        min_revision,
-    };
+pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<Read, Status> {
     node.read(options, deadline)
         .await
         .map_err(|error| error_status(error, CallKind::Read))

@@ -2,70 +2,28 @@
 //! leads, and pages of the versions that it has pinned.
 
 use futures_util::future::BoxFuture;
-use prost::Message;
-use tokio::time::Instant;
 use tonic::Status;
 
-use super::{call::CALL_MAX, leases::LeasesService, paging::page_expired, registry::RegistryService};
+use super::lists;
 use crate::{
     model::NodeId,
     node::Node,
     peer::ForwardHandler,
-    wire::internal::{
-        ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, forward_page_request::Method,
-    },
+    wire::internal::{ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse},
 };
 
 /// The handler for forwarded requests.
 #[derive(Clone)]
 pub struct Forwards {
     node: Node,
-    registry: RegistryService,
-    leases: LeasesService,
 }
 
 impl Forwards {
     /// Creates the handler for this node.
     #[must_use]
     pub fn new(node: Node) -> Self {
-        Self {
-            registry: RegistryService::new(node.clone()),
-            leases: LeasesService::new(node.clone()),
-            node,
-        }
+        Self { node }
     }
-
-    async fn page(self, request: ForwardPageRequest) -> Result<ForwardPageResponse, Status> {
-        let deadline = Instant::now() + CALL_MAX;
-        let (registry, leases, asked) = (&self.registry, &self.leases, &request.request);
-        let response = match request.method() {
-            Method::List => registry.list_page(read(asked)?, deadline, true).await?.encode_to_vec(),
-            Method::ListServices => registry
-                .list_services_page(read(asked)?, deadline, true)
-                .await?
-                .encode_to_vec(),
-            Method::ListNamespaces => registry
-                .list_namespaces_page(read(asked)?, deadline, true)
-                .await?
-                .encode_to_vec(),
-            Method::GetLease => leases
-                .get_lease_page(read(asked)?, deadline, true)
-                .await?
-                .encode_to_vec(),
-            Method::ListLeases => leases
-                .list_leases_page(read(asked)?, deadline, true)
-                .await?
-                .encode_to_vec(),
-            // A newer version added this list method, so this node can't have pinned a page of it.
-            Method::Unspecified => return Err(page_expired()),
-        };
-        Ok(ForwardPageResponse { response })
-    }
-}
-
-/// Decodes the client's request. The other node has decoded it before.
-fn read<M: Message + Default>(request: &[u8]) -> Result<M, Status> {
-    M::decode(request).map_err(|_garbled| page_expired())
 }
 
 impl ForwardHandler for Forwards {
@@ -75,6 +33,6 @@ impl ForwardHandler for Forwards {
     }
 
     fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
-        Box::pin(self.clone().page(request))
+        Box::pin(lists::serve_forwarded(self.node.clone(), request))
     }
 }

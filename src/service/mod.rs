@@ -15,7 +15,7 @@
 //! | `api` | the entry point, which selects the service for a call |
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
 //! | `watch`, `keep_alive` | long-lived streams |
-//! | `paging` | pages of a list, all from one version of the registry |
+//! | `lists`, `paging` | pages of a list, all from one version of the registry |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
 //! | `forwards` | requests that other nodes forward to this one |
@@ -29,6 +29,7 @@ mod forwards;
 mod health;
 mod keep_alive;
 mod leases;
+mod lists;
 mod paging;
 mod read_timeout;
 mod registry;

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
-    call::{Freshness, read},
-    status::{CallKind, error_status, invalid},
+    call::{Freshness, header, read},
+    status::{CallKind, bad_read, error_status},
 };
 use crate::{
     blocking,
@@ -24,8 +24,9 @@ use crate::{
     registry::State,
     wire::{
         ApiError, FieldErrors, Path,
+        header::Header,
         instance::encoded,
-        internal::{ForwardPageRequest, forward_page_request::Method},
+        internal::ForwardPageRequest,
         page_token::{After, PageToken},
         request::{Consistency, Page, ReadOptions},
     },
@@ -41,20 +42,31 @@ const FIELD_MAX_BYTES: usize = 6;
 /// larger registry would block them for too long.
 const SEARCH_IN_PLACE_MAX: usize = 20_000;
 
-/// The node that a page is read on.
+/// The reason why this node doesn't return a page.
 #[derive(Debug)]
-pub(super) enum PageSource {
-    /// This node, which reads the page from this version.
-    Local(Box<PageVersion>),
-    /// Another node, which has pinned the version.
-    Remote(NodeId),
+pub(super) enum PageError {
+    /// Another node has pinned the list's version.
+    PinnedBy(NodeId),
+    Failed(Status),
+}
+
+impl From<Status> for PageError {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
+}
+
+impl From<FieldErrors> for PageError {
+    fn from(errors: FieldErrors) -> Self {
+        Self::Failed(bad_read(errors))
+    }
 }
 
 /// The version of the registry that a page is read from.
 #[derive(Clone, Debug)]
 pub(super) struct PageVersion {
     pub(super) state: State,
-    pub(super) freshness: Freshness,
+    freshness: Freshness,
     /// The number of the version's pin, if the version is pinned already.
     pin: Option<u64>,
     /// The last element of the previous page.
@@ -67,26 +79,23 @@ pub(super) async fn open_page(
     page: &Page,
     options: ReadOptions,
     deadline: Instant,
-) -> Result<PageSource, Status> {
+) -> Result<PageVersion, PageError> {
     let Some(token) = &page.token else {
         let read = read(node, options, deadline).await?;
         let freshness = Freshness::of(&read);
-        return Ok(PageSource::Local(Box::new(PageVersion {
+        return Ok(PageVersion {
             state: read.state,
             freshness,
             pin: None,
             after: None,
-        })));
+        });
     };
     if token.cluster_id != node.cluster_id() {
         let problem = "belongs to another cluster";
-        return Err(invalid(
-            FieldErrors::one(&Path::Root.field("page_token"), problem),
-            CallKind::Read,
-        ));
+        return Err(FieldErrors::one(&Path::Root.field("page_token"), problem).into());
     }
     if token.node_id != node.node_id() {
-        return Ok(PageSource::Remote(token.node_id));
+        return Err(PageError::PinnedBy(token.node_id));
     }
     let state = node
         .pinned(token.pin_id)
@@ -96,22 +105,26 @@ pub(super) async fn open_page(
     inject_bug!("page-of-another-revision", let named = state.revision());
     // Pin numbers start again when the process restarts. The revision detects a version of the previous process.
     if state.revision() != named {
-        return Err(page_expired());
+        return Err(page_expired().into());
     }
     // A list counts as fresh as its first page. The age of a stale version isn't tracked while it is pinned.
     let freshness = match options.consistency {
         Consistency::Linearizable => Freshness::Linearizable,
         Consistency::Stale { .. } => Freshness::Stale(None),
     };
-    Ok(PageSource::Local(Box::new(PageVersion {
+    Ok(PageVersion {
         state,
         freshness,
         pin: Some(token.pin_id),
         after: Some(token.after.clone()),
-    })))
+    })
 }
 
 impl PageVersion {
+    pub(super) fn header<'a>(&self, node: &'a Node) -> Header<'a> {
+        header(node, self.state.revision(), self.freshness)
+    }
+
     /// Returns the token of the page after `last`, and pins the version for it. Without `last`, the list is complete:
     /// unpins the version and returns `""`.
     pub(super) fn next_token(&self, node: &Node, page: &Page, last: Option<After>) -> String {
@@ -137,14 +150,9 @@ impl PageVersion {
 pub(super) async fn forward_page<R: Message + Default>(
     node: &Node,
     to: NodeId,
-    method: Method,
-    request: Bytes,
+    request: ForwardPageRequest,
     deadline: Instant,
 ) -> Result<R, Status> {
-    let request = ForwardPageRequest {
-        method: method.into(),
-        request: request.into(),
-    };
     let timeout: Duration = deadline.saturating_duration_since(Instant::now());
     match node.peers().forward_page(to, request, timeout).await {
         Ok(answer) => R::decode(Bytes::from(answer.response)).map_err(|_garbled| page_expired()),
@@ -210,9 +218,8 @@ pub(super) async fn fill_instances(
     selector: &Arc<Selector>,
     after: Option<InstanceKey>,
     count: usize,
-    max_bytes: Option<usize>,
+    max_bytes: usize,
 ) -> Result<FilledPage<Arc<Instance>>, Status> {
-    let max_bytes = max_bytes.unwrap_or(PAGE_MAX_BYTES);
     let searched = selector.serving || !selector.matches.is_empty();
     if !searched || state.instance_count() <= SEARCH_IN_PLACE_MAX {
         return Ok(select(state, selector, after.as_ref(), count, max_bytes));

@@ -1,15 +1,10 @@
 //! The `roster.v1.Registry` service.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use prost::Message as _;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     call::{Freshness, ResponseStream, check_write, deadline, header, mismatched, propose, read, write},
-    paging::{PageSource, fill_instances, fill_page, forward_page, open_page, page_expired},
+    lists,
     status::{CallKind, bad_read, error_status, no_instance},
     watch,
 };
@@ -19,10 +14,6 @@ use crate::{
     registry::{BatchRegister, Command, Outcome},
     wire::{
         instance::encoded,
-        internal::forward_page_request::Method,
-        lease::count_to_proto,
-        member::encoded_position,
-        page_token::After,
         raw,
         reply::registered_to_proto,
         request::{self, WriteRequest},
@@ -41,116 +32,6 @@ pub(super) struct RegistryService {
 impl RegistryService {
     pub(super) fn new(node: Node) -> Self {
         Self { node }
-    }
-
-    /// Returns a page of instances. `forwarded`: another node forwarded the request, so this one must not.
-    pub(super) async fn list_page(
-        &self,
-        request: v1::ListRequest,
-        deadline: Instant,
-        forwarded: bool,
-    ) -> Result<raw::ListResponse, Status> {
-        let sent = encode_if_forwardable(&request.page_token, || request.encode_to_vec());
-        let list = request::list(request).map_err(bad_read)?;
-        let version = match open_page(&self.node, &list.page, list.read, deadline).await? {
-            PageSource::Local(version) => version,
-            PageSource::Remote(_) if forwarded => return Err(page_expired()),
-            PageSource::Remote(node) => return forward_page(&self.node, node, Method::List, sent, deadline).await,
-        };
-        let after = match &version.after {
-            Some(After::Instance(key)) => Some(key.clone()),
-            _ => None,
-        };
-        let selector = Arc::new(list.selector);
-        let filled = fill_instances(&version.state, &selector, after, list.page.size, None).await?;
-        let last = filled.last(|record| After::Instance(record.key().clone()));
-        let revision = version.state.revision();
-        Ok(raw::ListResponse {
-            header: header(&self.node, revision, version.freshness).encoded(),
-            instances: filled.elements.iter().map(|record| encoded(record)).collect(),
-            next_page_token: version.next_token(&self.node, &list.page, last),
-            position: encoded_position(self.node.position(revision)),
-        })
-    }
-
-    /// Returns a page of services.
-    pub(super) async fn list_services_page(
-        &self,
-        request: v1::ListServicesRequest,
-        deadline: Instant,
-        forwarded: bool,
-    ) -> Result<v1::ListServicesResponse, Status> {
-        let sent = encode_if_forwardable(&request.page_token, || request.encode_to_vec());
-        let list = request::list_services(&request).map_err(bad_read)?;
-        let version = match open_page(&self.node, &list.page, list.read, deadline).await? {
-            PageSource::Local(version) => version,
-            PageSource::Remote(_) if forwarded => return Err(page_expired()),
-            PageSource::Remote(node) => {
-                return forward_page(&self.node, node, Method::ListServices, sent, deadline).await;
-            }
-        };
-        let after = match &version.after {
-            Some(After::Service(namespace, service)) => Some((namespace.clone(), service.clone())),
-            _ => None,
-        };
-        let services = version.state.services(list.namespace.as_ref(), after.as_ref());
-        let services = services.map(|summary| v1::ServiceSummary {
-            namespace: summary.namespace.as_str().into(),
-            service: summary.service.as_str().into(),
-            starting: count_to_proto(summary.starting),
-            up: count_to_proto(summary.up),
-            draining: count_to_proto(summary.draining),
-            down: count_to_proto(summary.down),
-            mod_revision: summary.mod_revision.as_i64(),
-        });
-        let filled = fill_page(services, list.page.size);
-        let last = filled.elements.last().filter(|_| filled.more);
-        let last = last.and_then(|summary| service_after(&summary.namespace, &summary.service));
-        Ok(v1::ListServicesResponse {
-            header: Some(header(&self.node, version.state.revision(), version.freshness).to_proto()),
-            next_page_token: version.next_token(&self.node, &list.page, last),
-            services: filled.elements,
-        })
-    }
-
-    /// Returns a page of namespaces.
-    pub(super) async fn list_namespaces_page(
-        &self,
-        request: v1::ListNamespacesRequest,
-        deadline: Instant,
-        forwarded: bool,
-    ) -> Result<v1::ListNamespacesResponse, Status> {
-        let sent = encode_if_forwardable(&request.page_token, || request.encode_to_vec());
-        let list = request::list_namespaces(&request).map_err(bad_read)?;
-        let version = match open_page(&self.node, &list.page, list.read, deadline).await? {
-            PageSource::Local(version) => version,
-            PageSource::Remote(_) if forwarded => return Err(page_expired()),
-            PageSource::Remote(node) => {
-                return forward_page(&self.node, node, Method::ListNamespaces, sent, deadline).await;
-            }
-        };
-        let after = match &version.after {
-            Some(After::Namespace(namespace)) => Some(namespace.clone()),
-            _ => None,
-        };
-        let namespaces = version
-            .state
-            .namespaces(after.as_ref())
-            .map(|summary| v1::NamespaceSummary {
-                namespace: summary.namespace.as_str().into(),
-                services: count_to_proto(summary.services),
-                instances: count_to_proto(summary.instances),
-            });
-        let filled = fill_page(namespaces, list.page.size);
-        let last = filled.elements.last().filter(|_| filled.more);
-        let last = last
-            .and_then(|summary| summary.namespace.parse().ok())
-            .map(After::Namespace);
-        Ok(v1::ListNamespacesResponse {
-            header: Some(header(&self.node, version.state.revision(), version.freshness).to_proto()),
-            next_page_token: version.next_token(&self.node, &list.page, last),
-            namespaces: filled.elements,
-        })
     }
 }
 
@@ -231,30 +112,21 @@ impl Registry for RegistryService {
     }
 
     async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<raw::ListResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        self.list_page(request.into_inner(), deadline, false)
-            .await
-            .map(Response::new)
+        lists::serve(&self.node, request).await
     }
 
     async fn list_services(
         &self,
         request: Request<v1::ListServicesRequest>,
     ) -> Result<Response<v1::ListServicesResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        self.list_services_page(request.into_inner(), deadline, false)
-            .await
-            .map(Response::new)
+        lists::serve(&self.node, request).await
     }
 
     async fn list_namespaces(
         &self,
         request: Request<v1::ListNamespacesRequest>,
     ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
-        let deadline = deadline(request.metadata());
-        self.list_namespaces_page(request.into_inner(), deadline, false)
-            .await
-            .map(Response::new)
+        lists::serve(&self.node, request).await
     }
 
     type WatchStream = ResponseStream<raw::SharedWatchResponse>;
@@ -278,17 +150,4 @@ impl Registry for RegistryService {
 
 fn renew_after(instance: &Instance) -> Option<prost_types::Duration> {
     instance.lease.map(|(_, ttl)| duration_to_proto(ttl.renew_after()))
-}
-
-fn service_after(namespace: &str, service: &str) -> Option<After> {
-    Some(After::Service(namespace.parse().ok()?, service.parse().ok()?))
-}
-
-/// Returns the encoded request if it may have to be forwarded. Only a request with a page token is ever forwarded.
-pub(super) fn encode_if_forwardable(page_token: &str, encode: impl FnOnce() -> Vec<u8>) -> Bytes {
-    if page_token.is_empty() {
-        Bytes::new()
-    } else {
-        encode().into()
-    }
 }

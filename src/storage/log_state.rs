@@ -11,7 +11,7 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use super::{error::StorageError, record::Record, size_marks::SizeMarks};
+use super::{error::StorageError, record::Record};
 
 /// The memory that a record in the tail needs in addition to its bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -33,7 +33,6 @@ pub(super) struct LogState {
     tail: VecDeque<TailRecord>,
     tail_bytes: usize,
     tail_max_bytes: usize,
-    sizes: SizeMarks,
 }
 
 /// The locations of the records in a range.
@@ -56,7 +55,6 @@ impl LogState {
             tail: VecDeque::new(),
             tail_bytes: 0,
             tail_max_bytes,
-            sizes: SizeMarks::new(start),
         }
     }
 
@@ -74,11 +72,6 @@ impl LogState {
     /// Returns the index after the last record that would survive a power loss.
     pub(super) fn durable(&self) -> u64 {
         self.durable
-    }
-
-    /// Returns the approximate size of the records from `start` on, in bytes.
-    pub(super) fn bytes_from(&self, start: u64) -> u64 {
-        self.sizes.bytes_from(start)
     }
 
     /// Appends records, which write `sequence` puts on disk. Returns whether this moved the start of the log. An empty
@@ -103,7 +96,6 @@ impl LogState {
             self.start = first.index;
             self.next = first.index;
             self.durable = first.index;
-            self.sizes.purge_before(first.index);
         }
         for record in records {
             self.push(record.clone(), sequence);
@@ -131,7 +123,6 @@ impl LogState {
             }
         }
         self.durable = self.durable.min(self.next);
-        self.sizes.truncate_from(self.next);
         gone
     }
 
@@ -146,7 +137,6 @@ impl LogState {
         self.next = self.next.max(self.start);
         self.durable = self.durable.max(self.start);
         self.purged = true;
-        self.sizes.purge_before(self.start);
         gone
     }
 
@@ -194,7 +184,6 @@ impl LogState {
 
     fn push(&mut self, record: Record, sequence: u64) {
         self.tail_bytes += cost(&record);
-        self.sizes.push(record.index, record.bytes.len() as u64);
         self.next = record.index + 1;
         self.tail.push_back(TailRecord { record, sequence });
     }

@@ -348,13 +348,6 @@ impl LogStore {
         (durable > inner.log.range().start).then(|| durable - 1)
     }
 
-    /// Returns the approximate size of the records after `index`, in bytes. The error is at most 256 KiB, or the size
-    /// of one large record.
-    #[must_use]
-    pub fn bytes_since(&self, index: u64) -> u64 {
-        self.owner.shared.lock().log.bytes_from(index.saturating_add(1))
-    }
-
     /// Returns how often RocksDB has synced the write-ahead log since the log was opened.
     #[must_use]
     pub fn sync_count(&self) -> u64 {

@@ -34,7 +34,6 @@ mod log_store;
 mod log_writer;
 mod record;
 mod reserve;
-mod size_marks;
 mod snapshot_file;
 mod snapshot_store;
 mod wal;

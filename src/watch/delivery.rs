@@ -164,8 +164,7 @@ pub enum WatchError {
         /// The limit.
         limit: usize,
     },
-    /// The watch starts after a revision that this node hasn't reached. A caller that can wait for it uses
-    /// [`Hub::wait_revision`](super::Hub::wait_revision) and tries again.
+    /// The watch starts after a revision that this node hasn't reached.
     #[error("revision {asked} is in the future: this node is at revision {present}")]
     RevisionInFuture {
         /// The start revision of the watch.

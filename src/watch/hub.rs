@@ -47,7 +47,7 @@ pub struct Hub {
     /// The number of open watches.
     open: AtomicUsize,
     core: Mutex<Core>,
-    progress: tokio::sync::watch::Sender<Progress>,
+    applied: tokio::sync::watch::Sender<LogIndex>,
     counters: Counters,
 }
 
@@ -59,12 +59,6 @@ struct Core {
     opened: u64,
     /// The number of publications so far.
     publications: u64,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Progress {
-    applied: LogIndex,
-    revision: Revision,
 }
 
 impl Hub {
@@ -82,7 +76,7 @@ impl Hub {
                 opened: 0,
                 publications: 0,
             }),
-            progress: tokio::sync::watch::Sender::default(),
+            applied: tokio::sync::watch::Sender::default(),
             counters: Counters::default(),
         })
     }
@@ -134,12 +128,9 @@ impl Hub {
 
     /// Waits until the view contains a log index. The future can be dropped at any time.
     pub async fn wait_applied(&self, index: LogIndex) {
-        self.wait(|progress| progress.applied >= index).await;
-    }
-
-    /// Waits until the view has reached a revision. The future can be dropped at any time.
-    pub async fn wait_revision(&self, revision: Revision) {
-        self.wait(|progress| progress.revision >= revision).await;
+        let mut applied = self.applied.subscribe();
+        let reached = applied.wait_for(|applied| *applied >= index).await;
+        drop(reached.expect("`self` holds the sender"));
     }
 
     /// Opens a watch. It ends when it is dropped.
@@ -186,13 +177,11 @@ impl Hub {
 
     /// Makes a version the current one. Every publication ends here.
     fn advance(&self, mut core: MutexGuard<'_, Core>, view: Arc<View>, next: Next) {
-        let progress = Progress {
-            applied: view.applied,
-            revision: view.state.revision(),
-        };
+        let applied = view.applied;
+        let revision = view.state.revision();
         // Update the view first: a watcher that receives a revision must find it in the view.
         let older = self.view.swap(view);
-        debug_assert!(older.state.revision() <= progress.revision, "revisions never go back");
+        debug_assert!(older.state.revision() <= revision, "revisions never go back");
         core.publications += 1;
         let mut publication = Publication {
             number: core.publications,
@@ -207,23 +196,17 @@ impl Hub {
             }
             Next::Difference(records) => {
                 core.index.offer(&records, &mut publication);
-                core.history.restart(progress.revision)
+                core.history.restart(revision)
             }
         };
-        self.settled.store(progress.revision.0, Ordering::Release);
+        self.settled.store(revision.0, Ordering::Release);
         drop(core);
-        self.progress.send_replace(progress);
+        self.applied.send_replace(applied);
         for group in publication.touched {
             group.wake();
         }
         // Dropping large values takes time, so do it after releasing the lock and waking the watchers.
         drop((older, gone));
-    }
-
-    async fn wait(&self, reached: impl Fn(&Progress) -> bool) {
-        let mut progress = self.progress.subscribe();
-        let arrived = progress.wait_for(|progress| reached(progress)).await;
-        drop(arrived.expect("`self` holds the sender"));
     }
 
     /// Opens a watch after a revision. The history is scanned outside of the critical section. The few changes that are

@@ -256,10 +256,7 @@ async fn broken_connection_makes_request_unknown() {
     }
     drop(port);
     let error = asked.await.unwrap().unwrap_err();
-    assert!(
-        matches!(error, PeerError::Broken) && error.outcome_unknown(),
-        "{error:?}"
-    );
+    assert!(matches!(error, PeerError::Broken), "{error:?}");
 
     let leader = Leader::new(10);
     let _port = Port::open(&address, &leader, true);
@@ -267,7 +264,10 @@ async fn broken_connection_makes_request_unknown() {
     let answer = loop {
         match peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await {
             Ok(answer) => break answer,
-            Err(error) => assert!(!error.outcome_unknown() && start.elapsed() < TIMEOUT, "{error:?}"),
+            Err(error) => assert!(
+                matches!(error, PeerError::NotSent(_) | PeerError::Remote(_)) && start.elapsed() < TIMEOUT,
+                "{error:?}"
+            ),
         }
     };
     assert_eq!(answer.response, Response::ReadIndex(TERM.0));
@@ -277,10 +277,7 @@ async fn broken_connection_makes_request_unknown() {
 async fn request_without_connection_is_not_sent() {
     let peers = peers(&unused_address(), cluster());
     let error = peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await.unwrap_err();
-    assert!(
-        matches!(error, PeerError::NotSent(_)) && !error.outcome_unknown(),
-        "{error:?}"
-    );
+    assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
     let error = peers.forward(NodeId(9), TERM, read_index(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "unknown member: {error:?}");
 }
@@ -294,10 +291,7 @@ async fn request_that_times_out_is_unknown() {
         .forward(NodeId(2), TERM, read_index(), Duration::from_secs(1))
         .await
         .unwrap_err();
-    assert!(
-        matches!(error, PeerError::TimedOut) && error.outcome_unknown(),
-        "{error:?}"
-    );
+    assert!(matches!(error, PeerError::TimedOut), "{error:?}");
 }
 
 #[tokio::test]
@@ -358,10 +352,7 @@ async fn requests_beyond_the_queue_limit_fail_immediately() {
             None => asked.push(next),
         }
     };
-    assert!(
-        matches!(refused, PeerError::Full) && !refused.outcome_unknown(),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, PeerError::Full), "{refused:?}");
 }
 
 #[tokio::test]
@@ -370,7 +361,7 @@ async fn pages_are_forwarded() {
     let port = Port::open("127.0.0.1:0", &leader, true);
     let peers = peers(&port.address, cluster());
     let request = ForwardPageRequest {
-        method: 1,
+        method: "List".into(),
         request: b"page".as_slice().into(),
     };
     let answer = peers.forward_page(NodeId(2), request, TIMEOUT).await.unwrap();

@@ -407,9 +407,7 @@ fn purge_frees_disk_space() {
             .sum()
     };
     wait_until("tables are written", || size() > 20 << 20);
-    assert_eq!(log.bytes_since(8_999), 1_000 * 4_000);
     log.purge_through(9_899, Bytes::from_static(b"9899")).unwrap();
-    assert_eq!(log.bytes_since(0), 100 * 4_000);
     // The next flush and compactions remove the rest.
     for batch in 100..110_u64 {
         append(&log, (batch * 100..batch * 100 + 100).map(large).collect()).unwrap();

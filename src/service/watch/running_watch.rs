@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     model::{Revision, Selector},
-    node::{self, Node, NodeError},
+    node::{Node, NodeError},
     registry::State,
     watch::{Changes, Delivery, ResetReason, Watch},
     wire::{
@@ -76,8 +76,6 @@ pub(super) struct RunningWatch {
     watch_id: i64,
     watch: Watch,
     selector: Arc<Selector>,
-    /// The reason for the reset, which the first snapshot contains.
-    reset: Option<ResetReason>,
     /// Whether the watch starts with a snapshot. If not, it immediately sends waiting changes or a progress message, so
     /// that the client knows that the watch is open.
     begins_with_snapshot: bool,
@@ -110,14 +108,6 @@ impl RunningWatch {
         wanted: request::Watch,
         deadline: Instant,
     ) -> Result<Self, Box<ApiError>> {
-        let start = match wanted.start {
-            WatchStart::Snapshot => node::WatchStart::Snapshot,
-            WatchStart::Now => node::WatchStart::Now,
-            WatchStart::After(position) => node::WatchStart::After {
-                cluster_id: Some(position.cluster_id),
-                revision: position.revision,
-            },
-        };
         if too_old(&node, wanted.max_age) {
             node.refresh_age(deadline).await;
             if too_old(&node, wanted.max_age) {
@@ -129,15 +119,14 @@ impl RunningWatch {
             at: Instant::now(),
             age: node.age(),
         };
-        let opened = node.watch(wanted.selector.clone(), start.clone(), deadline).await;
+        let opened = node.watch(wanted.selector.clone(), wanted.start, deadline).await;
         let opened = opened.map_err(|error| Box::new(detail(error, CallKind::Read)))?;
         Ok(Self {
             node: NodeHandle(node),
             watch_id,
-            watch: opened.watch,
+            watch: opened,
             selector: Arc::new(wanted.selector),
-            begins_with_snapshot: start == node::WatchStart::Snapshot || opened.reset.is_some(),
-            reset: opened.reset,
+            begins_with_snapshot: wanted.start == WatchStart::Snapshot,
             progress_interval: wanted.progress_interval,
             max_age: wanted.max_age,
             complete,
@@ -230,10 +219,7 @@ impl RunningWatch {
         delivery: Delivery,
     ) -> Result<(), WatchEnd> {
         match delivery {
-            Delivery::Snapshot { state, reset } => {
-                let reset = self.reset.take().or(reset);
-                self.send_snapshot(responses, state, reset).await
-            }
+            Delivery::Snapshot { state, reset } => self.send_snapshot(responses, state, reset).await,
             Delivery::Changes { changes, revision } => {
                 let has_all = self.watch.is_drained() && !self.watch.is_catching_up();
                 let busy = is_busy(changes.len(), self.sent_at.elapsed());
@@ -254,7 +240,7 @@ impl RunningWatch {
         let mut after = None;
         loop {
             let room = self.room(responses).await?;
-            let filled = fill_instances(&state, &self.selector, after, CHANGES_MAX, Some(CHANGES_MAX_BYTES)).await;
+            let filled = fill_instances(&state, &self.selector, after, CHANGES_MAX, CHANGES_MAX_BYTES).await;
             let filled = filled.map_err(|_stopping| shutting_down())?;
             let mut message = self.message(v1::watch_response::Kind::Snapshot, revision, filled.more);
             message.rest.changes = filled.elements.iter().map(|record| encoded_put(record)).collect();

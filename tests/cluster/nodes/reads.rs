@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use roster::{
-    node::{NodeError, ReadOptions},
-    watch::HubLimits,
-};
+use roster::{node::NodeError, watch::HubLimits, wire::request::ReadOptions};
 use tokio::time::Instant;
 
 use super::harness::{Nodes, TIMEOUT, deadline_in, run_test};

@@ -17,9 +17,9 @@ use roster::{
 };
 use tokio::sync::{Notify, watch};
 
-use crate::watch::world::{
+use super::world::{
     ExpectedStates, Observer, World, all, batch, deregister, grant, in_zone, key, lease, limits, register, services,
-    spec, ttl,
+    spec, ttl, wait_revision,
 };
 
 const SERVICES: [&str; 4] = ["api", "db", "web", "webhook"];
@@ -73,7 +73,7 @@ async fn watch_to_the_end(
     seed: u64,
 ) -> Revision {
     let mut random = StdRng::seed_from_u64(seed);
-    hub.wait_revision(Revision(random.random_range(0..2_000))).await;
+    wait_revision(&hub, Revision(random.random_range(0..2_000))).await;
     let selector = random_selector(&mut random);
     let mut watcher = if random.random() {
         Observer::open(&hub, &expected, selector, Start::Snapshot, Default::default()).unwrap()
@@ -163,7 +163,7 @@ async fn every_waiter_for_revision_is_woken() {
         .map(|n| {
             let hub = Arc::clone(&world.hub);
             tokio::spawn(async move {
-                hub.wait_revision(Revision(n)).await;
+                wait_revision(&hub, Revision(n)).await;
                 assert!(hub.view().state.revision() >= Revision(n));
                 hub.wait_applied(roster::model::LogIndex(n)).await;
                 assert!(hub.view().applied.0 >= n);
@@ -172,7 +172,7 @@ async fn every_waiter_for_revision_is_woken() {
         .collect();
     let publisher = tokio::task::spawn_blocking(move || {
         for n in 1..=200 {
-            world.apply(0, vec![crate::watch::world::put("web", &format!("i{n}"), "z")]);
+            world.apply(0, vec![super::world::put("web", &format!("i{n}"), "z")]);
         }
     });
     publisher.await.unwrap();
@@ -286,11 +286,7 @@ fn resume_during_writes_has_no_gap_or_duplicate() {
                 n += 1;
                 world.apply(
                     0,
-                    vec![crate::watch::world::put(
-                        "web",
-                        &format!("i{}", n % 5),
-                        &format!("z{n}"),
-                    )],
+                    vec![super::world::put("web", &format!("i{}", n % 5), &format!("z{n}"))],
                 );
             }
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use roster::watch::{Start, Watch};
 
-use crate::watch::world::{World, limits, put, services};
+use super::world::{World, limits, put, services};
 
 const WATCHERS: usize = 10_000;
 const ROUNDS: u32 = 50;

@@ -7,7 +7,7 @@ use roster::{
     watch::{HubLimits, Start},
 };
 
-use crate::watch::world::{
+use super::world::{
     Instances, Observer, Seen, World, all, batch, deregister, grant, in_zone, key, lease, register, services, spec, ttl,
 };
 

@@ -8,9 +8,9 @@ use roster::{
     watch::{ChangeKind, Delivery, GoneReason, HubLimits, ResetReason, Start, WatchError},
 };
 
-use crate::watch::world::{
+use super::world::{
     Observer, Seen, World, all, batch, deregister, grant, in_zone, key, lease, limits, put, register, services, spec,
-    ttl,
+    ttl, wait_revision,
 };
 
 /// Returns a registry in which revisions 1 to `n` each registered another instance of `web`.
@@ -456,7 +456,7 @@ async fn waiters_are_woken_at_index_and_revision() {
     let mut world = World::new(limits());
     let hub = Arc::clone(&world.hub);
     within_deadline(hub.wait_applied(LogIndex(0))).await;
-    within_deadline(hub.wait_revision(Revision(0))).await;
+    within_deadline(wait_revision(&hub, Revision(0))).await;
     let applied = tokio::spawn({
         let hub = Arc::clone(&hub);
         async move {
@@ -465,7 +465,7 @@ async fn waiters_are_woken_at_index_and_revision() {
         }
     });
     let reached = tokio::spawn(async move {
-        hub.wait_revision(Revision(2)).await;
+        wait_revision(&hub, Revision(2)).await;
         hub.view().state.revision()
     });
     tokio::task::yield_now().await;

@@ -416,3 +416,12 @@ pub(crate) fn in_zone(selector: Selector, zone: &str) -> Selector {
 pub(crate) fn limits() -> HubLimits {
     HubLimits::default()
 }
+
+/// Waits until the hub has published a revision.
+pub(crate) async fn wait_revision(hub: &Hub, revision: Revision) {
+    let mut view = hub.view();
+    while view.state.revision() < revision {
+        hub.wait_applied(LogIndex(view.applied.0 + 1)).await;
+        view = hub.view();
+    }
+}

@@ -111,7 +111,7 @@ fn good(method: &MethodDescriptor, names: &CallMetadata) -> DynamicMessage {
         "ForwardPage" => dynamic(
             &input,
             &internal::ForwardPageRequest {
-                method: 1,
+                method: "List".into(),
                 request: Vec::new(),
             },
         ),
