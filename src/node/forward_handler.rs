@@ -2,6 +2,8 @@
 
 use std::{fmt::Display, time::Duration};
 
+use tracing::Instrument as _;
+
 use super::{
     Node,
     error::Failure,
@@ -23,7 +25,10 @@ impl Node {
     pub async fn forwarded(&self, from: NodeId, request: ForwardRequest) -> ForwardResponse {
         let ForwardRequest { seq, term, request } = request;
         let response = match request {
-            Some(request) => self.forwarded_request(from, Term(term), request).await,
+            Some(request) => {
+                let span = tracing::debug_span!("forwarded", %from, term, seq);
+                self.forwarded_request(from, Term(term), request).instrument(span).await
+            }
             None => Err(Failure::NotLeader),
         };
         let response = response.unwrap_or_else(|failure| Response::Failure(failure_to_proto(failure)));

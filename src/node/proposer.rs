@@ -20,6 +20,7 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::{
     Clock,
@@ -387,7 +388,8 @@ impl Proposer {
         let stamp = lead.clock.reading();
         lead.bare.stamped(self.clock.now(), stamp);
         let proposal = Proposal::new(stamp, self.clock.wall_ms(), ids.clone(), writes);
-        let committed = self.raft.propose(lead.term, proposal);
+        let span = tracing::debug_span!("commit", writes = proposal.entry.requests.len(), renewals = ids.len());
+        let committed = self.raft.propose(lead.term, proposal).instrument(span);
         Box::pin(async move {
             FinishedEntry {
                 writes: callers,

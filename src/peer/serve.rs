@@ -177,6 +177,7 @@ pub async fn serve_connections<S: ByteStream + Connected>(
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
     let serving = Server::builder()
+        .trace_fn(|request| tracing::debug_span!("peer_call", path = request.uri().path()))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)

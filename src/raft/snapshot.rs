@@ -236,6 +236,7 @@ pub(crate) struct Builder {
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
+    #[tracing::instrument(level = "debug", skip_all)]
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let meta = SnapshotMeta {
             last_log_id: self.applied,

@@ -98,6 +98,7 @@ impl StateMachine {
     /// The entry doesn't follow the last applied one. The node must stop, because its state would differ from the
     /// others'.
     fn apply_one(&mut self, (record, responder): EntryResponder<TypeConfig>, batch: &mut Batch) -> io::Result<()> {
+        let _span = tracing::debug_span!("apply", index = record.log_id.index()).entered();
         let next = self.applied.map_or(0, |applied| applied.index() + 1);
         if record.log_id.index() != next {
             let last = self
@@ -214,6 +215,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
+    #[tracing::instrument(level = "debug", skip_all)]
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
         // openraft may have truncated conflicting records before this call. Make that durable first, so that the disk
         // never contains the snapshot together with records that contradict it.

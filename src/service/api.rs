@@ -15,6 +15,7 @@ use http::{Request, Response};
 use http_body::Body as HttpBody;
 use tonic::{body::Body, server::NamedService as _};
 use tower::{Service, ServiceExt as _};
+use tracing::Instrument as _;
 
 use super::{
     HealthService, add_error_details, cluster::ClusterService, leases::LeasesService, read_timeout::with_read_timeout,
@@ -91,6 +92,7 @@ impl Api {
     where
         B: HttpBody<Data = Bytes, Error: Into<Error>> + Send + Unpin + 'static,
     {
+        let span = tracing::debug_span!("call", path = request.uri().path());
         let service = service_of(request.uri().path());
         let response = match &self.services {
             Some(services) if service == RegistryServer::<RegistryService>::NAME => {
@@ -109,7 +111,7 @@ impl Api {
                 });
             }
         };
-        Box::pin(async move { Ok(add_error_details(response.await?)) })
+        Box::pin(async move { Ok(add_error_details(response.await?)) }.instrument(span))
     }
 }
 

@@ -8,7 +8,12 @@ use std::{
     sync::OnceLock,
 };
 
-use tracing_subscriber::{EnvFilter, fmt, layer::SubscriberExt as _, util::SubscriberInitExt as _};
+use tracing_subscriber::{
+    EnvFilter,
+    fmt::{self, format::FmtSpan},
+    layer::SubscriberExt as _,
+    util::SubscriberInitExt as _,
+};
 
 use self::output::LogOutput;
 
@@ -49,14 +54,12 @@ pub fn start(filter: Option<&str>, json: bool) -> Result<LogGuard, String> {
         move || output.clone()
     };
     let registry = tracing_subscriber::registry().with(filter);
+    // Each span logs its duration when it ends. All of ours have the level `debug`.
+    let layer = fmt::layer().with_span_events(FmtSpan::CLOSE).with_writer(writer);
     let started = if json {
-        let layer = fmt::layer().json().flatten_event(true).with_writer(writer);
-        registry.with(layer).try_init()
+        registry.with(layer.json().flatten_event(true)).try_init()
     } else {
-        let colours = io::stderr().is_terminal();
-        registry
-            .with(fmt::layer().with_ansi(colours).with_writer(writer))
-            .try_init()
+        registry.with(layer.with_ansi(io::stderr().is_terminal())).try_init()
     };
     started.map_err(|error| error.to_string())?;
     output

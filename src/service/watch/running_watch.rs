@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::{sync::mpsc::Permit, time::Instant};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::{
     super::{
@@ -142,6 +143,7 @@ impl RunningWatch {
         cancel: &CancellationToken,
     ) -> WatchEnd {
         let stop = self.node.0.stopping();
+        let span = tracing::debug_span!("watch", id = self.watch_id);
         let serve = async {
             match self.serve(responses).await {
                 Ok(never) => match never {},
@@ -153,7 +155,7 @@ impl RunningWatch {
             () = stop.cancelled() => shutting_down(),
             () = cancel.cancelled() => WatchEnd::Cancelled,
             () = responses.closed() => WatchEnd::Disconnected,
-            end = serve => end,
+            end = serve.instrument(span) => end,
         }
     }
 
