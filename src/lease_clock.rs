@@ -47,13 +47,9 @@ impl LeaseClock {
     pub fn step(&mut self, now: MonotonicTime, last_quorum_ack: MonotonicTime) -> LeaseTime {
         let countable = now.min(last_quorum_ack.saturating_add(Self::CAP));
         let credit = countable.saturating_sub(self.last).min(Self::CAP);
-        // Injected bug: lease time passes too slowly, so leases end too late.
-        inject_bug!("lease-clock-too-slow", let credit = credit / 4);
         self.reading = self.reading.after(credit);
         // Two racing callers can pass a `now` from before the last step. The time in between must not count twice.
-        // Injected bug: time that wasn't credited during a pause is made up for later, so the clock jumps past fresh
-        // renewals.
-        self.last = inject_bug!("stamp-leaps-after-pause", self.last + credit, self.last.max(now));
+        self.last = self.last.max(now);
         self.reading
     }
 

@@ -2,10 +2,6 @@
 //!
 //! `ARCHITECTURE.md` describes the modules and how data flows through them. Imports point down only.
 
-// Must come first, because the modules below use its macros.
-#[macro_use]
-mod inject_bug;
-
 #[cfg(feature = "server")]
 mod blocking;
 pub mod cli;

@@ -75,14 +75,6 @@ impl BarrierHandle {
     /// # Errors
     /// `NoLeader`, `NoQuorum` or `Behind` if the deadline passes first; `Overloaded`; `ShuttingDown`.
     pub(super) async fn pass(&self, deadline: Instant) -> Result<(), NodeError> {
-        // Injected bug: linearizable reads return the node's own state without a read index.
-        inject_bug!("read-passes-no-barrier" => { return Ok(()); });
-        // Injected bug: a read is answered by a round that began before the read arrived.
-        inject_bug!("read-index-of-an-earlier-round" => {
-            if self.age().is_some_and(|age| age < Duration::from_millis(300)) {
-                return Ok(());
-            }
-        });
         let (reply, response) = oneshot::channel();
         self.reads
             .send(WaitingRead { deadline, reply })
@@ -100,8 +92,6 @@ impl BarrierHandle {
     /// since it started.
     pub(super) fn age(&self) -> Option<Duration> {
         let sent = self.freshness.as_of.load(Ordering::Acquire);
-        // Injected bug: stale responses claim to be fresher than they are.
-        inject_bug!("age-too-young" => { return Some(Duration::ZERO); });
         (sent != 0).then(|| self.clock.now().saturating_sub(Duration::from_nanos(sent)))
     }
 }

@@ -40,8 +40,6 @@ impl Node {
     }
 
     async fn forwarded_request(&self, from: NodeId, term: Term, request: Request) -> Result<Response, Failure> {
-        // Injected bug: a leader accepts requests that were sent to another term, or to another leader.
-        inject_bug!("forward-of-another-term", let term = self.0.forwarder.term());
         let leads = self.0.forwarder.term() == term && self.0.forwarder.leader_id() == Some(self.0.node_id);
         match request {
             Request::ConfirmLeader(_) => match self.0.raft.confirm_leader(term, from) {
@@ -82,11 +80,7 @@ impl Node {
     /// Returns the deadline of a forwarded request on this node's clock. It is capped at the duration of the longest
     /// call.
     fn propose_by(&self, nanos: u64) -> Duration {
-        let now = self.0.clock.now();
-        let propose_by = Duration::from_nanos(nanos).min(now + CALL_TIMEOUT);
-        // Injected bug: the time that the request spent on the way doesn't count.
-        inject_bug!("deadline-starts-at-arrival", let propose_by = now + CALL_TIMEOUT);
-        propose_by
+        Duration::from_nanos(nanos).min(self.0.clock.now() + CALL_TIMEOUT)
     }
 }
 

@@ -295,8 +295,6 @@ impl Forwarder {
     }
 
     async fn forward(&self, leader: NodeId, term: Term, request: Request, left: Duration) -> Result<Response, Failure> {
-        // Injected bug: a follower rejects calls that it should forward.
-        inject_bug!("forward-refused" => { return Err(Failure::Overloaded); });
         match self.peers.forward(leader, term, request, left + FORWARD_GRACE).await {
             Ok(Forwarded { response, clock }) => {
                 self.leader_clock.observe(leader, term, clock, self.clock.now());
@@ -304,12 +302,7 @@ impl Forwarder {
             }
             Err(PeerError::NotSent(_)) => Err(Failure::NotLeader),
             Err(PeerError::Full) => Err(Failure::Overloaded),
-            // Injected bug: a call that may have been applied is reported as not applied, and retried.
-            Err(_) => Err(inject_bug!(
-                "unknown-called-not-applied",
-                Failure::NotLeader,
-                Failure::Unknown
-            )),
+            Err(_) => Err(Failure::Unknown),
         }
     }
 

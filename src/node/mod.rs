@@ -18,8 +18,6 @@ mod error;
 mod format;
 mod forward_handler;
 mod forwarder;
-#[cfg(feature = "failpoints")]
-mod injected_bugs;
 mod leader_clock;
 mod pins;
 mod proposer;
@@ -209,12 +207,6 @@ impl Node {
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Vec<Renewed>), NodeError> {
         let until = Instant::now() + self.renewal_timeout(&ids);
         let count = ids.len();
-        // Injected bug: a node that believes it leads acknowledges renewals before they are committed.
-        inject_bug!("renewal-acknowledged-before-commit" => {
-            if self.believes_it_leads() {
-                return Ok(self.acknowledge_too_early(ids, until));
-            }
-        });
         Ok(match self.0.renewals.renew(ids, until).await? {
             Some((results, revision)) => (revision, results.into_iter().map(Renewed::Known).collect()),
             None => (self.revision(), vec![Renewed::Unconfirmed; count]),
@@ -354,8 +346,6 @@ impl Node {
     /// # Errors
     /// `PageExpired` if the version is no longer pinned.
     pub fn pinned(&self, number: u64) -> Result<State, NodeError> {
-        // Injected bug: later pages show another revision than the first.
-        inject_bug!("page-of-another-revision" => { return Ok(self.state()); });
         self.0.pins.pinned(number).ok_or(NodeError::PageExpired)
     }
 

@@ -269,10 +269,6 @@ impl Batcher for Proposer {
         };
         if self.lead.as_ref().is_none_or(|current| current.term != lead.term) {
             let (base, now) = (lead.base, self.clock.now());
-            // Injected bug: a new leader's lease clock is ahead of lease time.
-            inject_bug!("clock-ahead-at-election", let base = base.after(Duration::from_secs(5)));
-            // Injected bug: each new leader extends all leases.
-            inject_bug!("ttls-begin-anew-at-election", let now = now + Duration::from_secs(5));
             self.lead = Some(Lead {
                 term: lead.term,
                 clock: LeaseClock::begin(base, now),

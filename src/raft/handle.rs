@@ -240,8 +240,6 @@ impl Raft {
         term: Term,
         proposal: Proposal,
     ) -> impl Future<Output = Result<Committed, ProposeError>> + Send + use<> {
-        // Injected bug: watchers receive changes that were only proposed.
-        inject_bug!("uncommitted-change-delivered" => { self.publish_uncommitted(&proposal.entry); });
         let (reply, replied) = ProposalResponder::new();
         let write = self
             .0
@@ -348,8 +346,6 @@ impl Raft {
     #[must_use]
     pub fn quorum_has_space(&self) -> bool {
         let disks = &self.0.disks;
-        // Injected bug: the leader checks only its own disk.
-        inject_bug!("disks-of-followers-ignored" => { return disks.own() < DiskSpace::Full; });
         let metrics = self.0.core.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();

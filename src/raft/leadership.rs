@@ -130,8 +130,6 @@ fn publish_if_changed(
         let term = Term(successor.map_or(metrics.current_term, |successor| successor.term));
         let leads = successor.is_none() && role_of(&metrics) == Role::Leader;
         let own = opened.borrow().filter(|(opened, _)| leads && *opened == term);
-        // Injected bug: the leader of a later term never starts to propose.
-        inject_bug!("later-leader-proposes-nothing", let own = own.filter(|(term, _)| term.0 < 3));
         let configured = codec::members_of(metrics.membership_config.membership());
         let leader = successor
             .map(|successor| successor.node_id)

@@ -318,11 +318,6 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         *self.cast() = Some(*vote);
         let bytes: Bytes = codec::vote_to_proto(vote).encode_to_vec().into();
-        // Injected bug: a vote is cast before it is durable.
-        inject_bug!("vote-not-persisted" => {
-            self.store.set_marker(Marker::Vote, bytes, None);
-            return Ok(());
-        });
         self.set_marker_durably(Marker::Vote, bytes).await
     }
 
@@ -350,8 +345,6 @@ impl RaftLogStorage<TypeConfig> for Log {
             let index = entry.log_id.index();
             records.push(storage::Record { index, bytes });
         }
-        // Injected bug: records are acknowledged before they are durable.
-        inject_bug!("append-acknowledged-before-sync" => { return self.acknowledge_before_sync(records, decoded, callback); });
         let done = move |outcome: Result<(), StorageError>| callback.io_completed(outcome.map_err(io::Error::other));
         self.store.append(records, Box::new(done));
         let mut tail = self.tail();
@@ -369,12 +362,10 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        fail::fail_point!("crash-before-purge");
         self.store
             .purge_through(log_id.index(), encode_marker(Some(&log_id)))
             .map_err(io::Error::other)?;
         self.tail().purge_through(log_id.index());
-        fail::fail_point!("crash-after-purge");
         Ok(())
     }
 }

@@ -29,8 +29,6 @@ mod error;
 mod failover;
 mod fatal;
 mod handle;
-#[cfg(feature = "failpoints")]
-mod injected_bugs;
 mod leadership;
 mod log;
 mod network;

@@ -117,8 +117,6 @@ impl Acknowledgements {
     /// Handles a peer's report to this node, as the leader of `term`, that its log differs at a record. Returns whether
     /// the peer is quarantined for that.
     pub(super) fn report_conflict(&self, peer: NodeId, term: u64, at: LogId) -> bool {
-        // Injected bug: a node that lost a part of its log is accepted.
-        inject_bug!("lost-log-accepted" => { return false; });
         let mut inner = self.lock();
         let matched = inner.matched.get(&peer.0).filter(|_| term == inner.term);
         let known = matched.max(inner.held.get(&peer.0)).copied();
@@ -158,7 +156,6 @@ impl Acknowledgements {
 
     /// Returns whether a voter can have `last` as its last record, given what it held when it was asked.
     pub(super) fn is_plausible(voter: NodeId, held: Option<LogId>, last: Option<LogId>) -> bool {
-        inject_bug!("lost-log-accepted" => { return true; });
         if held <= last {
             return true;
         }
@@ -169,12 +166,6 @@ impl Acknowledgements {
             "node lost log entries that it had acknowledged: ignoring its vote; restore its data directory, or stop it"
         );
         false
-    }
-
-    /// Returns the last record that a peer acknowledged under this leadership.
-    #[cfg(feature = "failpoints")]
-    pub(super) fn matched_by(&self, peer: NodeId) -> Option<LogId> {
-        self.lock().matched.get(&peer.0).copied()
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

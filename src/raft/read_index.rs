@@ -74,12 +74,7 @@ impl ReadIndexes {
 
     /// Confirms `leader` if this node's latest vote is for it in `term`, and returns the last index of this node's log.
     pub(super) fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
-        // Injected bug: a node confirms any leader, whatever it has voted since.
-        let follows = inject_bug!(
-            "confirms-any-leader",
-            true,
-            self.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0))
-        );
+        let follows = self.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0));
         follows.then(|| self.log.last_index())
     }
 
@@ -147,12 +142,6 @@ impl ReadIndexes {
 
     /// Asks a voter whether it still follows this node in `term`.
     async fn ask(&self, term: Term, voter: NodeId) -> (NodeId, bool) {
-        // Injected bug: any acknowledgement that arrives now confirms the leader, even if it was sent before the read
-        // arrived.
-        inject_bug!("old-confirmations-count" => {
-            self.acknowledgements.next_acknowledgement(voter).await;
-            return (voter, true);
-        });
         let question = Request::ConfirmLeader(ConfirmLeaderRequest {});
         let follows = match self.peers.forward(voter, term, question, QUORUM_TIMEOUT).await {
             Ok(answer) => match answer.response {

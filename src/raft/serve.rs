@@ -128,12 +128,6 @@ impl Raft {
             last_log_id,
             leadership_transfer: request.leader_transfer,
         };
-        // Injected bug: a member that was unreachable while the others formed the cluster never votes.
-        inject_bug!("member-without-log-casts-no-vote" => {
-            if last_log_id.is_some_and(|last| last.index() > 0) && self.members().is_empty() {
-                return Ok(super::injected_bugs::no_vote(self.0.node_id));
-            }
-        });
         let answer = if request.pre_vote {
             self.0.core.pre_vote(asked).await.map_err(stopped)?
         } else {

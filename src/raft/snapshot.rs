@@ -253,8 +253,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let writing = blocking::run(move || write(&store, &written, &state));
         let file = match writing.await.map_err(io::Error::other)? {
             Ok(file) => file,
-            // Injected bug: a full disk stops the node.
-            Err(error) if inject_bug!("full-disk-ends-the-node", false, is_disk_full(&error)) => {
+            Err(error) if is_disk_full(&error) => {
                 tracing::warn!(%error, "no space for a snapshot: retrying later");
                 self.progress.snapshot_given_up();
                 // openraft ignores a snapshot that covers nothing.

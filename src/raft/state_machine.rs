@@ -117,13 +117,7 @@ impl StateMachine {
                 self.progress.term_opened(term, self.registry.state().clock());
             }
             EntryPayload::Normal(entry) => {
-                // Injected bug: this node applies an entry that differs from the other nodes' entry.
-                applied = inject_bug!(
-                    "applied-differently",
-                    self.registry
-                        .apply(&super::injected_bugs::with_different_clock(entry.entry())),
-                    self.registry.apply(entry.entry())
-                );
+                applied = self.registry.apply(entry.entry());
                 self.check_format(self.registry.state())?;
                 let instances = self.registry.state().instance_count();
                 self.progress
@@ -220,32 +214,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // openraft may have truncated conflicting records before this call. Make that durable first, so that the disk
         // never contains the snapshot together with records that contradict it.
         self.log.sync().await?;
-        fail::fail_point!("crash-before-snapshot-settled");
         let (store, fatal) = (self.snapshots.clone(), self.log.fatal.clone());
         let settling = blocking::run(move || snapshot.install(&store, &fatal));
         let (file, state) = settling.await.map_err(io::Error::other)??;
         self.check_format(&state)?;
         tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
 
-        // Injected bug: readers receive the new state, but apply continues with the old one.
-        self.registry = inject_bug!(
-            "snapshot-half-installed",
-            std::mem::take(&mut self.registry),
-            Registry::from_state(state.clone())
-        );
-        // Injected bug: after a restart, the last entries in the snapshot are applied again.
-        self.applied = inject_bug!(
-            "applied-again-after-restart",
-            super::injected_bugs::rewound(meta),
-            meta.last_log_id
-        );
+        self.registry = Registry::from_state(state.clone());
+        self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.progress.observe(&mut self.registry);
         self.progress.snapshot_begun(state.instance_count());
         self.progress.snapshot_built(file.size_bytes);
         self.current = Some((meta.clone(), file.path));
         let index = meta.last_log_id.map_or(0, |last| last.index());
-        fail::fail_point!("crash-after-snapshot-settled");
         self.hub.replace(state.clone(), LogIndex(index));
         self.progress.applied(index, || state);
         Ok(())

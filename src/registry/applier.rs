@@ -72,8 +72,6 @@ impl Applier<'_> {
             Some(life) => Some(life.max(before.spec.incarnation)).filter(|life| life.0 > 0),
             None => before.spec.incarnation.0.checked_sub(1).map(Incarnation),
         };
-        // Injected bug: no fence remains, so an old process can register its instance again.
-        inject_bug!("ended-life-not-fenced", let fence = None);
         if let Some(incarnation) = fence {
             let (clock, limit) = (self.state.clock, self.state.settings.max_fences);
             self.state.fences.raise(key, incarnation, clock, limit);
@@ -97,12 +95,8 @@ impl Applier<'_> {
             ended_incarnation: None,
         };
         let keys = holding.keys();
-        // Injected bug: an instance outlives its lease.
-        inject_bug!("instance-outlives-its-lease", let keys = keys.into_iter().skip(1).collect());
         for key in keys {
             self.remove(self.state.revision, &key, removal);
-            // Injected bug: the instances of a lease are removed in several revisions.
-            inject_bug!("lease-ends-in-parts" => { self.state.revision = self.next_revision(); });
         }
         Some(holding.len())
     }
@@ -125,8 +119,6 @@ impl State {
         key: &InstanceKey,
         incarnation: Incarnation,
     ) -> Result<(), Rejection> {
-        // Injected bug: an old process can change its successor's record.
-        inject_bug!("zombie-not-fenced" => { return Ok(()); });
         let refusal = match record {
             Some(record) => Some(record.spec.incarnation).filter(|current| incarnation < *current),
             None => self

@@ -11,10 +11,6 @@ use crate::model::LeaseTime;
 /// be the same on all nodes.
 pub const REMOVALS_PER_ENTRY: u32 = 250;
 
-/// The time by which the injected bug extends the life of leases.
-#[cfg(feature = "failpoints")]
-const EXTRA_LIFETIME: std::time::Duration = std::time::Duration::from_secs(5);
-
 /// The state machine: the current [`State`], and indexes that are derived from it.
 #[derive(Debug, Default)]
 pub struct Registry {
@@ -88,8 +84,6 @@ impl Applier<'_> {
         let mut left = REMOVALS_PER_ENTRY;
         while let Some((deadline, id)) = self.due.earliest(&self.state.leases) {
             let removals = self.state.leases.row(id).map_or(0, |row| row.instances).max(1);
-            // Injected bug: leases outlive their deadlines.
-            inject_bug!("lease-outlives-its-deadline", let deadline = deadline.after(EXTRA_LIFETIME));
             let is_first = left == REMOVALS_PER_ENTRY;
             if deadline >= self.state.clock || (removals > left && !is_first) {
                 return;

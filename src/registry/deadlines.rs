@@ -135,8 +135,6 @@ impl Deadlines {
 
     /// Renews leases, and returns a result for each id. It is fastest if the ids are in ascending order.
     pub(super) fn renew(&mut self, ids: &[LeaseId], clock: LeaseTime) -> Vec<RenewalOutcome> {
-        // Injected bug: the renewal of a lease that has ended is confirmed.
-        inject_bug!("ended-lease-renewed" => { return self.renew_even_if_missing(ids, clock); });
         let mut renewals = Vec::with_capacity(ids.len());
         let mut rest = ids;
         while let Some(&first) = rest.first() {
@@ -160,14 +158,6 @@ impl Deadlines {
             rest = others;
         }
         renewals
-    }
-
-    /// Renews leases, and also reports missing ones as renewed.
-    #[cfg(feature = "failpoints")]
-    fn renew_even_if_missing(&mut self, ids: &[LeaseId], clock: LeaseTime) -> Vec<RenewalOutcome> {
-        let mut vacant = Row::VACANT;
-        let mut renew = |id: &LeaseId| self.row_mut(*id).unwrap_or(&mut vacant).renew(clock);
-        ids.iter().map(&mut renew).collect()
     }
 
     /// Returns all rows in the order of the lease ids.

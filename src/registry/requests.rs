@@ -258,8 +258,6 @@ impl Applier<'_> {
         let Some(id) = request.id else {
             return self.run(&request.command);
         };
-        // Injected bug: the state machine doesn't recognize a repeated attempt.
-        inject_bug!("request-ids-ignored" => { return self.run(&request.command); });
         if let Some(first) = self.index.find(&self.state.requests, id) {
             let Some(reply) = first.reply(request, self.state) else {
                 return self.reused_id();

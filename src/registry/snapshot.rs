@@ -332,16 +332,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Returns the greatest `mod_revision` of all records.
-    #[cfg(feature = "failpoints")]
-    fn newest_record(&self) -> Revision {
-        let revisions = self.state.instances.values().map(|record| record.mod_revision);
-        revisions.max().unwrap_or_default()
-    }
-
     fn finish(mut self) -> Result<State, InvalidSnapshot> {
-        // Injected bug: the revision is derived from the existing records, and ignores later removals.
-        inject_bug!("revision-from-the-records" => { self.state.revision = self.newest_record(); });
         for (lease_id, staged) in self.lease_ids.into_iter().zip(self.leases) {
             let holding = if staged.own {
                 let key = staged.keys.into_iter().next();

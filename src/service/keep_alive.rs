@@ -77,8 +77,6 @@ fn response(node: &Node, renew: &Renew, revision: Revision, renewed: Vec<Renewed
             ..renewal_to_proto(id.unwrap_or_default(), renewal)
         });
     }
-    // Injected bug: a response with unconfirmed renewals claims to be linearizable.
-    inject_bug!("unconfirmed-renewal-not-stale", let freshness = Freshness::Linearizable);
     raw::RenewResponse {
         header: header(node, revision, freshness).encoded(),
         seq: renew.seq,

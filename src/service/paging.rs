@@ -100,11 +100,8 @@ pub(super) async fn open_page(
     let state = node
         .pinned(token.pin_id)
         .map_err(|error| error_status(error, CallKind::Read))?;
-    let named = token.revision;
-    // Injected bug: the version of another revision is accepted.
-    inject_bug!("page-of-another-revision", let named = state.revision());
     // Pin numbers start again when the process restarts. The revision detects a version of the previous process.
-    if state.revision() != named {
+    if state.revision() != token.revision {
         return Err(page_expired().into());
     }
     // A list counts as fresh as its first page. The age of a stale version isn't tracked while it is pinned.

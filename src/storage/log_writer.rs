@@ -267,12 +267,7 @@ impl Inner {
     /// Returns how much longer the operations that need no sync may wait, or `None` if there are none.
     fn deferred_wait(&self) -> Option<Duration> {
         let waited = self.queue.front()?.since.elapsed();
-        // Injected bug: the commit marker stays in memory until something else is synced.
-        inject_bug!(
-            "commit-marker-waits",
-            None,
-            Some(DEFERRED_MAX_WAIT.saturating_sub(waited))
-        )
+        Some(DEFERRED_MAX_WAIT.saturating_sub(waited))
     }
 
     /// Removes the operations of the next batch from the queue.
@@ -433,10 +428,7 @@ impl Shared {
         };
 
         let sync = last || batch.iter().any(|waiting| waiting.operation.needs_sync());
-        // Injected bug: writes are confirmed without a sync.
-        let written = self.write(location, &batch, inject_bug!("log-sync-skipped", false, sync));
-        // Injected bug: failed writes and syncs are ignored.
-        inject_bug!("write-error-ignored", let written = written.or(Ok(())));
+        let written = self.write(location, &batch, sync);
         {
             let mut inner = self.lock();
             inner.writing_since = None;
@@ -460,8 +452,6 @@ impl Shared {
             drop(database);
             match written {
                 Err(error) if error.is_disk_full() => {
-                    // Injected bug: a full disk ends the node.
-                    inject_bug!("full-disk-ends-the-node" => { return Err(error); });
                     self.recover_from_full_disk(location, &error, is_retry)?;
                     is_retry = true;
                 }

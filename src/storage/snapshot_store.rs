@@ -211,10 +211,7 @@ impl Partial {
             .take()
             .ok_or(StorageError::Misused("a snapshot was committed twice"))?;
         let written = writer.into_inner().map_err(io::IntoInnerError::into_error);
-        fail::fail_point!("crash-before-snapshot-sync");
-        // Injected bug: the log is purged although a power loss can still destroy the snapshot that covers it.
-        let sync = |file: &File| inject_bug!("snapshot-not-synced", Ok(()), file.sync_all());
-        let synced = written.and_then(|file| sync(&file).map(|()| file));
+        let synced = written.and_then(|file| file.sync_all().map(|()| file));
         let file = match synced {
             Ok(file) => file,
             Err(error) => {
@@ -238,14 +235,11 @@ impl Partial {
             self.discard();
             return Ok(snapshot);
         }
-        fail::fail_point!("crash-before-snapshot-rename");
         if let Err(error) = fs::rename(&self.path, &snapshot.path) {
             self.discard();
             return Err(failed("rename", &self.path, error));
         }
-        fail::fail_point!("crash-after-snapshot-rename");
         durable::sync_directory(directory).map_err(|error| failed("sync", directory, error))?;
-        fail::fail_point!("crash-before-older-snapshot-removed");
         let older = latest
             .replace(snapshot.clone())
             .filter(|older| older.path != snapshot.path);

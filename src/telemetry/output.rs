@@ -53,8 +53,6 @@ impl LogOutput {
 /// Each write is one line, because the subscriber formats a whole event before it writes.
 impl Write for LogOutput {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // Injected bug: each thread writes its own log lines, and blocks while stderr isn't being read.
-        inject_bug!("log-output-blocks" => { return io::stderr().write(line); });
         let mut lines = self.0.lock();
         if lines.waiting.len() + line.len() > WAITING_MAX_BYTES {
             self.0.dropped.fetch_add(1, Ordering::Relaxed);

@@ -192,8 +192,6 @@ impl Queue {
         if (1..join_max).contains(&count) {
             count = self.joined(from, count, settled, join_max);
         }
-        // Injected bug: a revision is delivered in parts.
-        inject_bug!("revision-in-parts", let count = count.min(1));
         cursor + count as u64
     }
 

@@ -62,10 +62,6 @@ impl Filter {
     /// Returns the effect of replacing `before` with `after`, or `None` if it has none. The filter must cover their
     /// key.
     fn effect(&self, before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> Option<Effect> {
-        // Injected bug: an instance that no longer matches the selector stays in the view.
-        inject_bug!("selector-forgotten" => {
-            return Some(if after.is_some() { Effect::Put } else { Effect::Remove });
-        });
         if self.selects(after) {
             Some(Effect::Put)
         } else if self.selects(before) {

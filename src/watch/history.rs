@@ -77,8 +77,6 @@ impl History {
 
     /// Returns the changes after a revision, or `None` if some of them have been dropped.
     pub(super) fn since(&self, after: Revision) -> Option<HistoryRange> {
-        // Injected bug: a watch resumes after a revision that was dropped, as if no changes were missing.
-        inject_bug!("compaction-not-noticed", let after = after.max(self.floor));
         if after < self.floor {
             return None;
         }

@@ -220,9 +220,7 @@ impl Hub {
             if after > present {
                 return Err(WatchError::RevisionInFuture { asked: after, present });
             }
-            // Injected bug: a resumed watch receives the last revision again.
-            let from = inject_bug!("resume-repeats-a-revision", Revision(after.0.saturating_sub(1)), after);
-            match core.history.since(from) {
+            match core.history.since(after) {
                 Some(range) => (range, present),
                 None => {
                     let opening = Opening::with_snapshot(after, view, Some(ResetReason::Compacted));
@@ -232,9 +230,6 @@ impl Hub {
         };
         let mut backlog = Backlog::default();
         let missed = range.records().filter(|record| filter.covers(record.key()));
-        // Injected bugs: a resumed watch loses a change, or receives the changes in reverse order.
-        #[cfg(feature = "failpoints")]
-        let missed = super::injected_bugs::resumed(missed);
         backlog.offer(&filter, missed, &self.limits);
 
         let mut core = self.lock();

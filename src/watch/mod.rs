@@ -33,8 +33,6 @@ mod group;
 mod history;
 mod hub;
 mod index;
-#[cfg(feature = "failpoints")]
-mod injected_bugs;
 mod limits;
 mod record;
 #[cfg(test)]

@@ -99,8 +99,6 @@ impl Watch {
     }
 
     fn poll_joined(&mut self, join_max: usize, cx: &mut Context<'_>) -> Poll<Delivery> {
-        // Injected bug: the stream stays open, but no more changes arrive.
-        inject_bug!("watch-falls-silent" => { return Poll::Pending; });
         loop {
             if let Some(PendingSnapshot { view, reset }) = self.pending_snapshot.take() {
                 let state = view.state.clone();

@@ -1,8 +1,8 @@
 //! Injected bugs, which show that the checkers work: each is switched on alone, and the checker that the table names
 //! must catch it within its budget. With no bug switched on, the same harness must find nothing.
 //!
-//! `inject_bug!` marks the places of the bugs in `src/` (see `src/inject_bug.rs`). It has an effect only in a build with the
-//! feature `failpoints`. `crash.rs` tests the *crash points*, at which the process ends.
+//! `injected-bugs.patch` contains the bugs, and the *crash points* at which `crash.rs` ends the process.
+//! `scripts/faults --injected-bugs` applies it to a copy of the tree. `docs/reliability.md` explains how to change it.
 
 mod crash;
 mod directed;
@@ -19,7 +19,7 @@ pub(crate) use table::INJECTED_BUGS;
 /// An injected bug, and the checkers that must catch it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InjectedBug {
-    /// The name of the bug in `src/`.
+    /// The name of the bug in the patch.
     pub(crate) name: &'static str,
     /// The effect of the bug, as a user would describe it.
     pub(crate) effect: &'static str,
@@ -57,41 +57,40 @@ pub(crate) enum Harness {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        collections::BTreeSet,
-        fs,
-        path::{Path, PathBuf},
-    };
+    use std::{collections::BTreeSet, fs, process::Command};
 
     use super::*;
 
-    /// Returns the names in `inject_bug!("…"` or `fail_point!("…"` in all of `src/`.
-    fn names_in_source(of: &str) -> BTreeSet<String> {
-        let mut waiting = vec![PathBuf::from("src")];
-        let mut found = BTreeSet::new();
-        while let Some(path) = waiting.pop() {
-            if path.is_dir() {
-                waiting.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-            } else if path != Path::new("src/inject_bug.rs") {
-                let text: String = fs::read_to_string(&path).unwrap().split_whitespace().collect();
-                let opening = format!("{of}!(\"");
-                let names = text.split(&opening).skip(1);
-                found.extend(names.filter_map(|rest| Some(rest.split_once('"')?.0.to_owned())));
-            }
-        }
-        found
+    const PATCH: &str = "tests/faults/injected-bugs.patch";
+
+    /// Returns the first arguments of a macro in the code that the patch adds.
+    fn names_in_patch(of: &str) -> BTreeSet<String> {
+        let patch = fs::read_to_string(PATCH).unwrap();
+        let added = patch.lines().filter_map(|line| Some(line.strip_prefix('+')?.trim()));
+        let code: String = added.filter(|line| !line.starts_with("//")).collect();
+        let opening = format!("{of}!(\"");
+        code.split(&opening)
+            .skip(1)
+            .filter_map(|rest| Some(rest.split_once('"')?.0.to_owned()))
+            .collect()
+    }
+
+    #[test]
+    fn patch_applies() {
+        let status = Command::new("git").args(["apply", "--check", PATCH]).status().unwrap();
+        assert!(status.success(), "update {PATCH} as docs/reliability.md describes");
     }
 
     #[test]
     fn table_lists_every_injected_bug() {
         let listed: BTreeSet<String> = INJECTED_BUGS.iter().map(|bug| bug.name.to_owned()).collect();
-        assert_eq!(listed, names_in_source("inject_bug"));
+        assert_eq!(listed, names_in_patch("inject_bug"));
     }
 
     #[test]
     fn table_lists_every_crash_point() {
         let points: BTreeSet<String> = crash::CRASH_POINTS.iter().map(|point| point.name.to_owned()).collect();
-        assert_eq!(points, names_in_source("fail_point"));
+        assert_eq!(points, names_in_patch("fail_point"));
     }
 
     #[test]

@@ -7,7 +7,6 @@
 
 mod descriptor;
 mod plan;
-mod released_binary;
 mod reliability;
 mod source;
 mod violations;
@@ -234,7 +233,7 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["src", "bin", _, "main.rs"]
                 | ["tests" | "examples" | "benches", _]
                 | ["tests" | "examples" | "benches", _, "main.rs"]
-                | ["tests", "faults", "faults.rs" | "simulation.rs"]
+                | ["tests", "faults", "faults.rs" | "server.rs" | "simulation.rs"]
                 | ["crates", _, "build.rs"]
                 | ["crates", _, "src", "lib.rs"]
                 | ["crates", _, "tests", _]

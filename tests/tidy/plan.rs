@@ -34,8 +34,6 @@ const PURE: &[&str] = &[
 /// All layers, from the bottom up.
 #[rustfmt::skip] // a table is easier to read with one layer per row
 pub(crate) const LAYERS: &[Layer] = &[
-    // The macros that mark injected bugs. In a normal build, they expand to nothing.
-    Layer { name: "inject_bug", imports: &[], never: PURE },
     Layer { name: "model", imports: &[], never: PURE },
     Layer { name: "blocking", imports: &[], never: &["tonic", "openraft", "rocksdb", "rand", "std::fs"] },
     Layer { name: "registry", imports: &["model"], never: PURE },

@@ -181,8 +181,6 @@ impl RunningWatch {
             };
             match woken {
                 Some(delivery) => {
-                    // Injected bug: progress claims that the view includes changes that are still to be sent.
-                    inject_bug!("progress-ahead-of-changes" => { self.send_progress(responses).await?; });
                     self.deliver(responses, delivery).await?;
                 }
                 None if Instant::now() >= progress_at => self.send_progress(responses).await?,
@@ -204,8 +202,6 @@ impl RunningWatch {
 
     /// Returns the time of the next age check, or an error if the node's state is older than `max_age`.
     fn age_check_at(&self) -> Result<Instant, WatchEnd> {
-        // Injected bug: the watch ignores the age of its view.
-        inject_bug!("watch-age-not-judged" => { return Ok(Instant::now() + request::PROGRESS_MAX); });
         let Some(max_age) = self.max_age else {
             return Ok(Instant::now() + request::PROGRESS_MAX);
         };

@@ -118,11 +118,7 @@ fn sibling_program(name: &str) -> Result<PathBuf, SetupError> {
     if path.exists() {
         return Ok(path);
     }
-    Err(format!(
-        "can't find {}: build all examples with --features failpoints",
-        path.display()
-    )
-    .into())
+    Err(format!("can't find {}: run scripts/faults --injected-bugs", path.display()).into())
 }
 
 /// Returns the value of `FAILPOINTS` that switches the bug on.

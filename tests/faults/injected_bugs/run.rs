@@ -70,7 +70,7 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if !fail::has_failpoints() {
-        print_error("this build contains no injected bugs: build it with --features failpoints");
+        print_error("this build contains no injected bugs: run scripts/faults --injected-bugs");
         return ExitCode::from(2);
     }
     let arguments = arguments.clone();
