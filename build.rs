@@ -2,14 +2,13 @@
 //!
 //! `roster-api` contains the messages of the API. This script generates:
 //! 1. the server of the API, which sends encoded records (`wire::raw`) in its most frequent responses;
-//! 2. a client of the API that doesn't decode these records, for benchmarks;
-//! 3. the log, the snapshots and the messages between nodes.
+//! 2. the log, the snapshots and the messages between nodes.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-/// The responses that have a type in `wire::raw`, which the server and the client of the third pass use.
+/// The responses that have a type in `wire::raw`, which the server uses.
 const RAW_RESPONSES: [&str; 5] = [
     "RegisterResponse",
     "UpdateResponse",
@@ -17,16 +16,13 @@ const RAW_RESPONSES: [&str; 5] = [
     "ListResponse",
     "RenewResponse",
 ];
-/// Another such response. The server uses a type of its own for it, which lets watchers share encoded changes.
-const WATCH_RESPONSE: &str = "WatchResponse";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     println!("cargo:rerun-if-changed=build.rs");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let (served, unread, written) = (out.join("served"), out.join("unread"), out.join("written"));
+    let (served, written) = (out.join("served"), out.join("written"));
     fs::create_dir_all(&served)?;
-    fs::create_dir_all(&unread)?;
     fs::create_dir_all(&written)?;
 
     let public = protox::compile(["roster/v1/roster.proto"], ["proto"])?;
@@ -36,27 +32,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     fs::write(out.join("roster_v1.bin"), described.encode_to_vec())?;
 
-    let with_raw_responses = |builder: tonic_prost_build::Builder, watched: &str| {
-        let builder = builder.extern_path(".google.rpc.Status", "::tonic_types::Status");
-        let raw_responses = RAW_RESPONSES
-            .iter()
-            .map(|raw_response| (*raw_response, *raw_response))
-            .chain([(WATCH_RESPONSE, watched)]);
-        let builder = raw_responses.fold(builder, |builder, (message, raw_response)| {
-            builder.extern_path(
-                format!(".roster.v1.{message}"),
-                format!("crate::wire::raw::{raw_response}"),
-            )
-        });
-        builder.extern_path(".roster.v1", "crate::wire::v1")
-    };
-    let server = tonic_prost_build::configure()
+    let mut server = tonic_prost_build::configure()
         .build_client(false)
         .codec_path("crate::wire::codec::ResponseCodec")
-        .out_dir(served);
-    with_raw_responses(server, "SharedWatchResponse").compile_fds(public.clone())?;
-    let client = tonic_prost_build::configure().build_server(false).out_dir(unread);
-    with_raw_responses(client, WATCH_RESPONSE).compile_fds(public)?;
+        .out_dir(served)
+        .extern_path(".google.rpc.Status", "::tonic_types::Status")
+        // This type lets watchers share encoded changes.
+        .extern_path(".roster.v1.WatchResponse", "crate::wire::raw::SharedWatchResponse");
+    for name in RAW_RESPONSES {
+        server = server.extern_path(format!(".roster.v1.{name}"), format!("crate::wire::raw::{name}"));
+    }
+    server
+        .extern_path(".roster.v1", "crate::wire::v1")
+        .compile_fds(public)?;
 
     let internal = protox::compile(
         [

@@ -8,7 +8,7 @@ use roster_client::{DEFAULT_ENDPOINTS, Endpoints};
 #[cfg(feature = "server")]
 use super::server::{DevArgs, ServerArgs};
 use super::{
-    bench::BenchCommand,
+    bench,
     cluster::ClusterCommand,
     completion::CompletionArgs,
     edit::{DeregisterArgs, GetArgs, UpdateArgs},
@@ -116,7 +116,7 @@ enum Command {
     Health(HealthArgs),
     /// Measures the performance of a cluster
     #[command(subcommand)]
-    Bench(Box<BenchCommand>),
+    Bench(Box<roster_bench::Workload>),
     Completion(CompletionArgs),
 }
 
@@ -180,7 +180,7 @@ async fn dispatch(command: Command, session: &mut Session) -> Result<Exit, Failu
         Command::Lease(command) => command.run(session).await,
         Command::Cluster(command) => command.run(session).await,
         Command::Health(args) => args.run(session).await,
-        Command::Bench(command) => command.run(session).await,
+        Command::Bench(workload) => bench::run(*workload, session).await,
         Command::Completion(_) => unreachable!("runs without a session"),
         #[cfg(feature = "server")]
         Command::Server(_) | Command::Dev(_) => unreachable!("runs without a session"),

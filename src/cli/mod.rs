@@ -9,7 +9,7 @@
 
 mod address;
 mod arguments;
-pub mod bench;
+mod bench;
 mod cluster;
 mod completion;
 mod durations;

@@ -39,7 +39,7 @@ pub mod time;
 pub use decode::{DecodeError, decode_known};
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
-pub use generated::{internal, served, unread};
+pub use generated::{internal, served};
 pub use roster_api::{error, raw, v1};
 
 #[allow(missing_docs, unreachable_pub, reason = "generated; documented in proto/")]
@@ -54,10 +54,6 @@ mod generated {
     /// The server of the API. Its most frequent responses have the types of [`super::raw`].
     pub mod served {
         include!(concat!(env!("OUT_DIR"), "/served/roster.v1.rs"));
-    }
-    /// A client of the API that doesn't decode records. It receives the types of [`super::raw`], too.
-    pub mod unread {
-        include!(concat!(env!("OUT_DIR"), "/unread/roster.v1.rs"));
     }
     /// The contents of the log and the snapshots, and the messages between nodes.
     pub mod internal {

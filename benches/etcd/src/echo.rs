@@ -12,7 +12,7 @@ use std::{
 };
 
 use clap::Args;
-use roster::cli::bench::measure::{
+use roster_bench::measure::{
     CallError, Caller, LiveCounters, OperationStats, Processes, Report, Schedule, Tally, run_client,
 };
 use serde_json::{Map, json};

@@ -1,7 +1,7 @@
 //! Compares Roster with etcd, and measures Roster with a million instances.
 //!
-//! - `etcd` runs one workload against an etcd cluster, as `roster bench` does against Roster. It has the same closed
-//!   loops, clocks and histograms (`roster::cli::bench::measure`), and prints the same JSON object.
+//! - `etcd` runs one workload against an etcd cluster, as `roster bench` does against Roster. Both run the code of
+//!   `roster-bench` and print the same JSON object.
 //! - `compare` starts clusters of three nodes, runs both commands in turn, and prints one table.
 //! - `echo` measures gRPC calls to a server that does nothing.
 //! - `scale` fills Roster with a million instances, keeps them alive under load, and compares the cost of calls with

@@ -88,13 +88,13 @@ impl CompareArgs {
         let began = Instant::now();
         for row in ROWS.iter().filter(|row| self.wanted(row)) {
             for round in 1..=self.rounds {
-                let mut sides = vec![(Kind::Roster, row.roster)];
-                if let Beside::Etcd(words) = row.beside
+                let mut sides = vec![Kind::Roster];
+                if let Beside::Etcd = row.beside
                     && !self.roster_only
                 {
-                    sides.push((Kind::Etcd, words));
+                    sides.push(Kind::Etcd);
                 }
-                for (kind, words) in sides {
+                for kind in sides {
                     let minutes = began.elapsed().as_secs() / 60;
                     eprintln!(
                         "{minutes:3} min  {} on {}, {round} of {}",
@@ -102,7 +102,7 @@ impl CompareArgs {
                         kind.name(),
                         self.rounds
                     );
-                    let result = self.workload(kind, row.id, words).await;
+                    let result = self.workload(kind, row.id, row.arguments).await;
                     let result = result.when(format_args!("{} on {}", row.id, kind.name()))?;
                     self.keep(row.id, kind, &result)?;
                     results.entry((row.id, kind.name())).or_default().push(result);

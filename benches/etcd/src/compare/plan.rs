@@ -6,16 +6,16 @@ pub(super) struct Row {
     pub(super) id: &'static str,
     /// The description in the table.
     pub(super) what: &'static str,
-    /// The arguments of `roster bench`.
-    pub(super) roster: &'static [&'static str],
+    /// The arguments of `roster bench` and `bench-etcd etcd`.
+    pub(super) arguments: &'static [&'static str],
     pub(super) beside: Beside,
     pub(super) figures: &'static [Figure],
 }
 
 /// The result with which Roster's is compared.
 pub(super) enum Beside {
-    /// The same workload on etcd, with the arguments of `bench-etcd etcd`.
-    Etcd(&'static [&'static str]),
+    /// The same workload on etcd.
+    Etcd,
     /// The result of another workload on etcd, because etcd has no equivalent.
     EtcdOf(&'static str),
     /// The result of another workload on Roster.
@@ -92,63 +92,63 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "register-1",
         what: "register, 1 caller at the leader",
-        roster: &["register", "--clients", "1", "--to", "leader"],
-        beside: Beside::Etcd(&["register", "--clients", "1", "--to", "leader"]),
+        arguments: &["register", "--clients", "1", "--to", "leader"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(3.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "register-1-follower",
         what: "register, 1 caller at a follower",
-        roster: &["register", "--clients", "1", "--to", "follower"],
-        beside: Beside::Etcd(&["register", "--clients", "1", "--to", "follower"]),
+        arguments: &["register", "--clients", "1", "--to", "follower"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(3.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "register-16",
         what: "register, 16 callers",
-        roster: &["register", "--clients", "16"],
-        beside: Beside::Etcd(&["register", "--clients", "16"]),
+        arguments: &["register", "--clients", "16"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(6.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "register-128",
         what: "register, 128 callers",
-        roster: &["register", "--clients", "128"],
-        beside: Beside::Etcd(&["register", "--clients", "128"]),
+        arguments: &["register", "--clients", "128"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(8.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "shared-1",
         what: "register under a shared lease, 1 caller at the leader",
-        roster: &["register-shared", "--clients", "1", "--to", "leader"],
-        beside: Beside::Etcd(&["register-shared", "--clients", "1", "--to", "leader"]),
+        arguments: &["register-shared", "--clients", "1", "--to", "leader"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(1.5)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "shared-1-follower",
         what: "register under a shared lease, 1 caller at a follower",
-        roster: &["register-shared", "--clients", "1", "--to", "follower"],
-        beside: Beside::Etcd(&["register-shared", "--clients", "1", "--to", "follower"]),
+        arguments: &["register-shared", "--clients", "1", "--to", "follower"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(1.5)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "shared-16",
         what: "register under a shared lease, 16 callers",
-        roster: &["register-shared", "--clients", "16"],
-        beside: Beside::Etcd(&["register-shared", "--clients", "16"]),
+        arguments: &["register-shared", "--clients", "16"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(3.0)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "shared-128",
         what: "register under a shared lease, 128 callers",
-        roster: &["register-shared", "--clients", "128"],
-        beside: Beside::Etcd(&["register-shared", "--clients", "128"]),
+        arguments: &["register-shared", "--clients", "128"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(4.0)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "batch",
         what: "batch-register, 100 per call, 16 callers; etcd: register, 16 callers",
-        roster: &["batch-register", "--batch", "100", "--clients", "16"],
+        arguments: &["batch-register", "--batch", "100", "--clients", "16"],
         beside: Beside::EtcdOf("register-16"),
         figures: &[Figure {
             name: "instances",
@@ -161,56 +161,56 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "keepalive-leader",
         what: "keep-alive at the leader, 10,000 leases, 16 streams, one id per message",
-        roster: &["keepalive", "--to", "leader"],
-        beside: Beside::Etcd(&["keepalive", "--to", "leader"]),
+        arguments: &["keepalive", "--to", "leader"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(1.0)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "keepalive-follower",
         what: "keep-alive at followers, the same",
-        roster: &["keepalive", "--to", "follower"],
-        beside: Beside::Etcd(&["keepalive", "--to", "follower"]),
+        arguments: &["keepalive", "--to", "follower"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(5.0)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "keepalive-all",
         what: "keep-alive over all nodes, the same",
-        roster: &["keepalive", "--to", "all"],
-        beside: Beside::Etcd(&["keepalive", "--to", "all"]),
+        arguments: &["keepalive", "--to", "all"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(2.0)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "keepalive-100",
         what: "keep-alive at the leader, 100 ids per message; etcd: one id per message",
-        roster: &["keepalive", "--to", "leader", "--ids-per-message", "100"],
+        arguments: &["keepalive", "--to", "leader", "--ids-per-message", "100"],
         beside: Beside::EtcdOf("keepalive-leader"),
         figures: &[rate(Goal::AtLeast(5.0)), cpu(Goal::None)],
     },
     Row {
         id: "list-linearizable",
         what: "list of 100, linearizable, 16 callers",
-        roster: &["list", "--consistency", "linearizable"],
-        beside: Beside::Etcd(&["list", "--consistency", "linearizable"]),
+        arguments: &["list", "--consistency", "linearizable"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(4.0)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "list-stale",
         what: "list of 100, stale (etcd: serializable), 16 callers",
-        roster: &["list", "--consistency", "stale"],
-        beside: Beside::Etcd(&["list", "--consistency", "serializable"]),
+        arguments: &["list", "--consistency", "stale"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::AtLeast(4.0)), p99(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "watch-none",
         what: "16 writers without watchers",
-        roster: &["watch", "--watchers", "0", "--writers", "16"],
-        beside: Beside::Etcd(&["watch", "--watchers", "0", "--writers", "16"]),
+        arguments: &["watch", "--watchers", "0", "--writers", "16"],
+        beside: Beside::Etcd,
         figures: &[rate(Goal::None), cpu(Goal::None)],
     },
     Row {
         id: "watch",
         what: "16 writers, 1,000 watchers on 16 streams and connections",
-        roster: &[
+        arguments: &[
             "watch",
             "--watchers",
             "1000",
@@ -221,17 +221,7 @@ pub(super) const ROWS: &[Row] = &[
             "--connections",
             "16",
         ],
-        beside: Beside::Etcd(&[
-            "watch",
-            "--watchers",
-            "1000",
-            "--writers",
-            "16",
-            "--streams",
-            "16",
-            "--connections",
-            "16",
-        ]),
+        beside: Beside::Etcd,
         figures: &[
             same("delivered", Unit::PerSecond, "/per_second", Goal::AtLeast(3.0)),
             p99(Goal::AtMost(0.5)),
@@ -244,7 +234,7 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "watch-paced",
         what: "100 writes a second, 1,000 watchers",
-        roster: &[
+        arguments: &[
             "watch",
             "--watchers",
             "1000",
@@ -266,8 +256,8 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "failover",
         what: "the leader is killed: longest time without an acknowledgement, median of 5",
-        roster: &["failover", "--rounds", "5"],
-        beside: Beside::Etcd(&["failover", "--rounds", "5"]),
+        arguments: &["failover", "--rounds", "5"],
+        beside: Beside::Etcd,
         figures: &[
             same("write", Unit::Us, "/write_gap_median_us", Goal::AtMost(0.5)),
             same("renewal", Unit::Us, "/renewal_gap_median_us", Goal::AtMost(0.5)),
@@ -276,15 +266,15 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "expiry-1000",
         what: "1,000 leases expire at the same time: how late",
-        roster: &["expiry", "--leases", "1000"],
-        beside: Beside::Etcd(&["expiry", "--leases", "1000"]),
+        arguments: &["expiry", "--leases", "1000"],
+        beside: Beside::Etcd,
         figures: &[p99(THIRD)],
     },
     Row {
         id: "expiry-10000",
         what: "10,000 leases expire at the same time: the last one, and other clients' renewals",
-        roster: &["expiry", "--leases", "10000", "--ttl", "20s"],
-        beside: Beside::Etcd(&["expiry", "--leases", "10000", "--ttl", "20"]),
+        arguments: &["expiry", "--leases", "10000", "--ttl", "20s", "--within", "5m"],
+        beside: Beside::Etcd,
         figures: &[
             same("last expired after", Unit::Us, "/last_gone_after_us", Goal::Within(1e6)),
             same("renewals before, p99", Unit::Us, "/renew_before/p99_us", Goal::None),
@@ -299,7 +289,7 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "expiry-100000",
         what: "100,000 leases expire at the same time",
-        roster: &["expiry", "--leases", "100000", "--ttl", "60s"],
+        arguments: &["expiry", "--leases", "100000", "--ttl", "60s"],
         beside: Beside::Nothing,
         figures: &[
             same("last expired after", Unit::Us, "/last_gone_after_us", Goal::Within(5e6)),
@@ -315,8 +305,8 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "memory",
         what: "100,000 instances, each with its own lease",
-        roster: &["memory", "--instances", "100000", "--keep"],
-        beside: Beside::Etcd(&["memory", "--instances", "100000"]),
+        arguments: &["memory", "--instances", "100000", "--keep"],
+        beside: Beside::Etcd,
         figures: &[
             same(
                 "memory per instance and node",
@@ -332,7 +322,7 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         id: "watch-cost",
         what: "16 writers with 1,000 watchers, compared with none",
-        roster: &[
+        arguments: &[
             "watch",
             "--watchers",
             "1000",

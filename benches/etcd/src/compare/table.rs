@@ -54,10 +54,10 @@ impl Unit {
     fn text(self, value: f64) -> String {
         let signed = |value: f64| value.round() as i64;
         match self {
-            Self::PerSecond => format!("{}/s", roster::cli::bench::measure::rate(value)),
+            Self::PerSecond => format!("{}/s", roster_bench::measure::rate(value)),
             Self::Us if value < 1_000.0 => format!("{value:.0} µs"),
-            Self::Us => roster::cli::bench::measure::time(signed(value).unsigned_abs()),
-            Self::Bytes => roster::cli::bench::measure::bytes(signed(value)),
+            Self::Us => roster_bench::measure::time(signed(value).unsigned_abs()),
+            Self::Bytes => roster_bench::measure::bytes(signed(value)),
             Self::Count => format!("{value:.0}"),
         }
     }
@@ -102,7 +102,7 @@ fn cells(results: &Results, row: &Row, figure: &Figure, first: bool) -> Option<[
     let ours = Values::of(results.get(&(row.id, "Roster")), figure.roster);
     let roster = ours.median()?;
     let other = match row.beside {
-        Beside::Etcd(_) => results.get(&(row.id, "etcd")),
+        Beside::Etcd => results.get(&(row.id, "etcd")),
         Beside::EtcdOf(id) => results.get(&(id, "etcd")),
         Beside::RosterOf(id) => results.get(&(id, "Roster")),
         Beside::Nothing => None,

@@ -1,13 +1,13 @@
 //! The keys and values in etcd. The values have the same fields as the records in `roster bench`.
 
 /// Returns the prefix of a service's keys. It ends with `/`, so that it never matches the keys of another service.
-pub(super) fn service(number: usize) -> String {
-    format!("/registry/default/bench-{number}/")
+pub(super) fn service(name: &str) -> String {
+    format!("/registry/default/{name}/")
 }
 
 /// Returns the key of an instance.
 pub(super) fn instance(service: &str, id: impl std::fmt::Display) -> String {
-    format!("{service}{id}")
+    format!("/registry/default/{service}/{id}")
 }
 
 /// Returns the value of an instance as JSON, the usual format of registries on etcd.

@@ -1,11 +1,25 @@
 //! The load of a scale run: renewals, writes, lists and watches.
 
-use std::{collections::BTreeMap, sync::{Arc, Mutex, PoisonError, atomic::{AtomicBool, AtomicU64, Ordering}}, time::{Duration, Instant, SystemTime, UNIX_EPOCH}};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
 
 use rand::Rng as _;
-use roster::{cli::bench::sample, wire::{time::duration_to_proto, v1::{self, renew_result::Outcome}}};
+use roster_api::{
+    time::duration_to_proto,
+    v1::{self, renew_result::Outcome},
+};
+use roster_bench::sample;
 use roster_client::{Client, WatchEvent, Watcher};
-use tokio::{task::JoinSet, time::{Interval, interval, interval_at}};
+use tokio::{
+    task::JoinSet,
+    time::{Interval, interval, interval_at},
+};
 
 use super::samples::{Kind, Samples};
 use crate::problem::{Problem, While as _};

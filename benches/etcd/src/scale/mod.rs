@@ -8,15 +8,34 @@ mod load;
 mod report;
 mod samples;
 
-use std::{fs, path::{Path, PathBuf}, process::Stdio, sync::{Arc, Mutex, atomic::{AtomicBool, Ordering}}, time::{Duration, Instant}};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use clap::Args;
 use roster_client::{Client, Endpoint, Options};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use self::{load::{Load, fill}, samples::{Kind, Samples, Span}};
-use crate::{compare::{clear, cluster::{self, Cluster}, interrupted}, problem::{Problem, While as _}};
+use self::{
+    load::{Load, fill},
+    samples::{Kind, Samples, Span},
+};
+use crate::{
+    compare::{
+        clear,
+        cluster::{self, Cluster},
+        interrupted,
+    },
+    problem::{Problem, While as _},
+};
 
 /// The number of instances per service.
 const PER_SERVICE: usize = 100;

@@ -4,7 +4,7 @@ use std::{sync::PoisonError, sync::atomic::Ordering, time::Duration};
 
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use hdrhistogram::Histogram;
-use roster::cli::bench::measure::{bytes, rate, signed, time};
+use roster_bench::measure::{bytes, rate, signed, time};
 use serde_json::{Value, json};
 
 use super::{Filled, Kind, Load, LoadEvents, ScaleArgs, Span};

@@ -1,0 +1,147 @@
+//! The measured calls to an etcd node.
+
+use std::{ops::Range, time::Duration};
+
+use etcd_client::{Client, GetOptions, PutOptions, WatchResponse};
+use futures_util::TryStreamExt as _;
+use roster_bench::{
+    Failure,
+    backend::{Connection, ExpiryMessage, Lease, ListQuery, Renewed, Responses, WatchMessage},
+    measure::{CallError, Mark},
+};
+use tokio::sync::{Mutex, mpsc};
+use tonic::transport::Channel;
+
+use super::{
+    error::{client_error, with_timeout},
+    keepalive::{self, Renewal},
+    keys, watch,
+};
+
+/// A connection to an etcd node, for calls through the `etcd-client` crate and for direct ones.
+#[derive(Clone)]
+pub(super) struct EtcdConnection {
+    pub(super) client: Client,
+    channel: Channel,
+    timeout: Duration,
+    renewals: RenewalStream,
+}
+
+/// The stream for single renewals, which stays open until an error. Each clone opens its own. The mutex is never
+/// locked; it only makes the connection `Sync`.
+#[derive(Default)]
+struct RenewalStream(Mutex<Option<(mpsc::Sender<Renewal>, Responses<Renewed>)>>);
+
+impl Clone for RenewalStream {
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl EtcdConnection {
+    pub(super) async fn new(channel: Channel, timeout: Duration) -> Result<Self, Failure> {
+        let client = Client::from_channel(etcd_client::Channel::Tonic(channel.clone()), None).await;
+        Ok(Self {
+            client: client.map_err(|error| client_error(error).failure("connect"))?,
+            channel,
+            timeout,
+            renewals: RenewalStream::default(),
+        })
+    }
+
+    async fn renew_on_stream(&mut self, id: i64) -> Result<Renewed, CallError> {
+        let renewal = Renewal { seq: 0, id };
+        let ended = || CallError::new("ENDED", "the stream is closed");
+        let (requests, mut responses) = if let Some((requests, responses)) = self.renewals.0.get_mut().take() {
+            requests.try_send(renewal).map_err(|_| ended())?;
+            (requests, responses)
+        } else {
+            // etcd sends the response headers only after the first request.
+            let (requests, queue) = mpsc::channel(1);
+            requests.try_send(renewal).map_err(|_| ended())?;
+            (requests, self.keep_alive(queue).await?)
+        };
+        let renewed = responses.try_next().await?.ok_or_else(ended)?;
+        *self.renewals.0.get_mut() = Some((requests, responses));
+        Ok(renewed)
+    }
+}
+
+impl Connection for EtcdConnection {
+    type Registration = (String, String, Lease);
+    type Registered = i64;
+    type Renewal = Renewal;
+    type Changes = WatchResponse;
+
+    fn registration(&self, service: &str, id: String, version: Option<String>, lease: Lease) -> Self::Registration {
+        let value = keys::value(version.as_deref().unwrap_or("1.2.3"));
+        (keys::instance(service, id), value, lease)
+    }
+
+    async fn register(&mut self, (key, value, lease): Self::Registration) -> Result<i64, CallError> {
+        let lease_id = match lease {
+            Lease::Own(ttl) => self.grant(ttl).await?,
+            Lease::Shared(lease_id) => lease_id,
+        };
+        let options = PutOptions::new().with_lease(lease_id);
+        with_timeout(self.timeout, self.client.put(key, value, Some(options))).await?;
+        Ok(lease_id)
+    }
+
+    fn lease_id(registered: i64) -> Result<i64, CallError> {
+        Ok(registered)
+    }
+
+    async fn register_batch(&mut self, _: &str, _: Range<u64>, _: i64) -> Result<(), CallError> {
+        Err(CallError::new("UNIMPLEMENTED", "batches are only measured on Roster"))
+    }
+
+    async fn list(&mut self, query: &ListQuery) -> Result<usize, CallError> {
+        let mut options = GetOptions::new().with_prefix();
+        // etcd can't wait for a revision, but a linearizable read waits for all acknowledged writes.
+        if query.stale && query.min_revision == 0 {
+            options = options.with_serializable();
+        }
+        let get = self.client.get(keys::service(&query.service), Some(options));
+        Ok(with_timeout(self.timeout, get).await?.kvs().len())
+    }
+
+    async fn grant(&mut self, ttl: Duration) -> Result<i64, CallError> {
+        // etcd's TTLs are whole seconds. Rounding down would let leases expire early.
+        let ttl_s = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
+        let granted = with_timeout(self.timeout, self.client.lease_grant(ttl_s, None)).await?;
+        Ok(granted.id())
+    }
+
+    async fn renew(&mut self, lease_id: i64) -> Result<Renewed, CallError> {
+        let renewed = tokio::time::timeout(self.timeout, self.renew_on_stream(lease_id)).await;
+        renewed.map_err(|_| CallError::new("NO_ANSWER", "the call timed out"))?
+    }
+
+    fn renewal(seq: i64, mut lease_ids: impl Iterator<Item = i64>) -> Renewal {
+        let id = lease_ids.next().expect("a renewal has at least one lease");
+        Renewal { seq, id }
+    }
+
+    async fn keep_alive(&mut self, requests: mpsc::Receiver<Renewal>) -> Result<Responses<Renewed>, CallError> {
+        keepalive::open(self.channel.clone(), requests).await
+    }
+
+    async fn watch(
+        &mut self,
+        service: &str,
+        count: usize,
+    ) -> Result<Responses<WatchMessage<WatchResponse>>, CallError> {
+        watch::open(&mut self.client, service, count, |response| response).await
+    }
+
+    fn marks(changes: &WatchResponse) -> impl Iterator<Item = Option<Mark>> {
+        changes.events().iter().map(watch::mark)
+    }
+
+    async fn watch_expiry(&mut self, service: &str) -> Result<Responses<ExpiryMessage>, Failure> {
+        let deleted = |response: WatchResponse| response.events().iter().map(watch::deleted).collect();
+        let opened = watch::open(&mut self.client, service, 1, deleted).await;
+        opened.map_err(|error| error.failure("watch"))
+    }
+}

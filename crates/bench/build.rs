@@ -1,0 +1,16 @@
+//! Generates a client of the API that skips decoding records, so that benchmarks measure the nodes.
+
+use std::error::Error;
+
+/// The responses that have a type in `roster_api::raw` and that the workloads receive.
+const RAW_RESPONSES: [&str; 4] = ["RegisterResponse", "ListResponse", "RenewResponse", "WatchResponse"];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo:rerun-if-changed=../../proto/roster/v1");
+    let mut builder = tonic_prost_build::configure().build_server(false);
+    for name in RAW_RESPONSES {
+        builder = builder.extern_path(format!(".roster.v1.{name}"), format!("::roster_api::raw::{name}"));
+    }
+    let api = protox::compile(["roster/v1/roster.proto"], ["../../proto"])?;
+    Ok(builder.extern_path(".roster.v1", "::roster_api::v1").compile_fds(api)?)
+}

@@ -1,0 +1,193 @@
+//! The interface between the workloads and the registry that they measure.
+//!
+//! Requests and responses keep the registry's own types, so the interface adds no copying or decoding to an operation.
+
+use std::{ops::Range, time::Duration};
+
+use futures_util::stream::BoxStream;
+use roster_client::Endpoint;
+use tokio::sync::mpsc;
+use tonic::transport::Channel;
+
+use crate::{
+    Failure,
+    measure::{CallError, Mark},
+};
+
+/// A cluster under test. Its calls set a run up and clean up after it. They aren't measured and may be retried.
+pub trait Backend: Clone + Send + Sync + 'static {
+    /// A connection to one node.
+    type Connection: Connection;
+
+    /// The maximum number of leases that one message renews.
+    const IDS_PER_RENEWAL_MAX: usize;
+
+    /// Returns the addresses of the nodes.
+    fn endpoints(&self) -> &[Endpoint];
+
+    /// Asks a node for its name and role.
+    fn member(&self, endpoint: &Endpoint) -> impl Future<Output = Result<Member, Failure>> + Send;
+
+    /// Wraps a channel in a connection whose unary calls have this timeout.
+    fn connection(
+        &self,
+        channel: Channel,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Self::Connection, Failure>> + Send;
+
+    /// Grants a lease and returns its id.
+    fn grant(&self, ttl: Duration) -> impl Future<Output = Result<i64, Failure>> + Send;
+
+    /// Renews leases as fast as possible, and returns the number of successful renewals.
+    fn renew(&self, lease_ids: &[i64]) -> impl Future<Output = Result<usize, Failure>> + Send;
+
+    /// Revokes a lease at the end of a run. A backend for disposable clusters may leave it to expire.
+    fn revoke(&self, lease_id: i64) -> impl Future<Output = Result<(), Failure>> + Send;
+
+    /// Registers the instances `0..count`, and returns the revision that contains all of them.
+    fn populate(&self, service: &str, count: usize, lease_id: i64)
+    -> impl Future<Output = Result<i64, Failure>> + Send;
+}
+
+/// A connection to one node. Its calls are measured and never retried. Clones share the channel.
+pub trait Connection: Clone + Send + Sync + 'static {
+    /// A request that registers an instance.
+    type Registration: Clone + Send;
+    /// The response to a registration.
+    type Registered;
+    /// A request on a keep-alive stream.
+    type Renewal: Send;
+    /// The changes in a watch message.
+    type Changes: Send;
+
+    /// Builds a registration of the sample record, optionally with another version.
+    fn registration(&self, service: &str, id: String, version: Option<String>, lease: Lease) -> Self::Registration;
+
+    /// Registers an instance.
+    fn register(
+        &mut self,
+        registration: Self::Registration,
+    ) -> impl Future<Output = Result<Self::Registered, CallError>> + Send;
+
+    /// Returns the lease of a registered instance. This is a separate step because it may decode the record.
+    fn lease_id(registered: Self::Registered) -> Result<i64, CallError>;
+
+    /// Registers several instances in one call.
+    fn register_batch(
+        &mut self,
+        service: &str,
+        ids: Range<u64>,
+        lease_id: i64,
+    ) -> impl Future<Output = Result<(), CallError>> + Send;
+
+    /// Lists a service and returns the number of instances.
+    fn list(&mut self, query: &ListQuery) -> impl Future<Output = Result<usize, CallError>> + Send;
+
+    /// Grants a lease and returns its id.
+    fn grant(&mut self, ttl: Duration) -> impl Future<Output = Result<i64, CallError>> + Send;
+
+    /// Renews one lease.
+    fn renew(&mut self, lease_id: i64) -> impl Future<Output = Result<Renewed, CallError>> + Send;
+
+    /// Builds a renewal of 1 to [`Backend::IDS_PER_RENEWAL_MAX`] leases.
+    fn renewal(seq: i64, lease_ids: impl Iterator<Item = i64>) -> Self::Renewal;
+
+    /// Opens a keep-alive stream.
+    fn keep_alive(
+        &mut self,
+        requests: mpsc::Receiver<Self::Renewal>,
+    ) -> impl Future<Output = Result<Responses<Renewed>, CallError>> + Send;
+
+    /// Opens the watches `1..=count` of an empty service on one stream, and waits until each has started.
+    fn watch(
+        &mut self,
+        service: &str,
+        count: usize,
+    ) -> impl Future<Output = Result<Responses<WatchMessage<Self::Changes>>, CallError>> + Send;
+
+    /// Returns the mark in the version of each changed record, or `None` for a change without one.
+    fn marks(changes: &Self::Changes) -> impl Iterator<Item = Option<Mark>>;
+
+    /// Opens a watch for the expiry of a service's instances, and waits until it has started.
+    fn watch_expiry(&mut self, service: &str)
+    -> impl Future<Output = Result<Responses<ExpiryMessage>, Failure>> + Send;
+}
+
+/// The responses on a stream.
+pub type Responses<T> = BoxStream<'static, Result<T, CallError>>;
+
+/// A node that responds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// The address for clients.
+    pub endpoint: Endpoint,
+    /// The name in reports.
+    pub name: String,
+    /// Whether the node considers itself the leader.
+    pub is_leader: bool,
+}
+
+/// The lease of a registration.
+#[derive(Clone, Copy, Debug)]
+pub enum Lease {
+    /// A new lease with this TTL.
+    Own(Duration),
+    /// The existing lease with this id.
+    Shared(i64),
+}
+
+/// A request for the instances of a service.
+#[derive(Clone, Debug)]
+pub struct ListQuery {
+    /// The name of the service.
+    pub service: String,
+    /// The expected number of instances, which must fit on one page.
+    pub instances: usize,
+    /// Whether the node may respond without a quorum.
+    pub stale: bool,
+    /// The revision that the node must reach first, or 0.
+    pub min_revision: i64,
+}
+
+/// The response to a renewal.
+#[derive(Clone, Copy, Debug)]
+pub struct Renewed {
+    /// The `seq` of the request.
+    pub seq: i64,
+    /// The number of renewed leases.
+    pub renewed: u64,
+    /// The number of leases that don't exist.
+    pub not_found: u64,
+    /// The number of renewals that weren't committed in time.
+    pub unconfirmed: u64,
+}
+
+/// A message on a watch stream.
+#[derive(Debug)]
+pub struct WatchMessage<T> {
+    /// The watch that receives the message.
+    pub watch_id: i64,
+    /// The meaning of the message.
+    pub kind: WatchKind,
+    /// The changes, or a part of a snapshot.
+    pub changes: T,
+    /// Whether the next message continues the same step.
+    pub more: bool,
+}
+
+/// The meaning of a watch message.
+#[derive(Debug)]
+pub enum WatchKind {
+    /// Changes since the previous message.
+    Changes,
+    /// The current instances, which replace all earlier ones.
+    Snapshot,
+    /// No changes.
+    Progress,
+    /// The node has ended the watch.
+    Canceled(CallError),
+}
+
+/// A watch message with the numbers of the expired instances or, in a snapshot, of the remaining ones. Any other change
+/// is `None`.
+pub type ExpiryMessage = WatchMessage<Vec<Option<usize>>>;

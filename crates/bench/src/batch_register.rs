@@ -1,0 +1,59 @@
+//! `roster bench batch-register`: registers many new instances per call.
+
+use clap::Args;
+use roster_api::limits::BATCH_MAX;
+
+use crate::{
+    Failure, Session,
+    backend::Backend,
+    closed_loop::{ClosedLoopResult, closed_loop},
+    measure::{Fact, OperationStats, Report, per_second, rate},
+    options::{LoadArgs, between},
+    run::Bench,
+    shared_lease,
+};
+
+/// Registers new instances under shared leases, many per call
+///
+/// Each call registers its instances at one revision. Each client has a lease, and grants a new one when the next batch
+/// doesn't fit into it. The leases are revoked at the end.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster bench batch-register --batch 100
+  roster bench batch-register --batch 1000 --clients 4")]
+pub struct BatchRegisterBench {
+    /// Number of instances per call
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| between(text, 1, BATCH_MAX))]
+    batch: usize,
+    #[command(flatten)]
+    load: LoadArgs,
+}
+
+impl BatchRegisterBench {
+    pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
+        let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
+        let found = self.measure(&mut bench).await;
+        bench.finish(found).await
+    }
+
+    async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
+        let callers = shared_lease::clients(bench, &self.load, Some(self.batch as u64));
+        let ClosedLoopResult { tally, around, .. } =
+            closed_loop(bench, "batch-register", self.load.span, callers).await?;
+        let instances = tally.operations * self.batch as u64;
+        let speed = per_second(instances, around.duration);
+        let mut parameters = self.load.parameters();
+        parameters.insert("batch".into(), self.batch.into());
+        let main = OperationStats {
+            name: "batch-register",
+            tally,
+            duration: around.duration,
+        };
+        let mut report = bench.report("batch-register", parameters, around, main);
+        report.facts.push(Fact::new("instances", instances, ""));
+        let line = format!("{instances} instances, {}/s", rate(speed));
+        report.facts.push(Fact::new("instances_per_second", speed, line));
+        Ok(report)
+    }
+}

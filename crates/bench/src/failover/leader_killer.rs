@@ -1,0 +1,161 @@
+//! Kills one leader after another, and measures the gaps in the acknowledgements.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::{
+    Failure,
+    backend::{Backend, Member},
+    durations,
+    measure::{Gaps, Schedule},
+    target::members,
+};
+
+/// The maximum time until the cluster is healthy before a kill, and until it acknowledges calls again after one.
+pub(super) const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which the cluster is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum age of the latest acknowledgement for the cluster to count as available.
+const ACKNOWLEDGEMENT_AGE_MAX: Duration = Duration::from_millis(250);
+
+/// The result of one kill.
+#[derive(Clone, Debug)]
+pub(super) struct Round {
+    pub(super) leader: String,
+    pub(super) write_gap: Duration,
+    pub(super) renewal_gap: Duration,
+}
+
+/// The task that kills the leaders.
+pub(super) struct LeaderKiller<B> {
+    /// The number of kills.
+    pub(super) rounds: usize,
+    /// The time to wait before and after each kill.
+    pub(super) settle: Duration,
+    /// The command that kills the leader. Without it, its process is killed.
+    pub(super) command: Option<String>,
+    /// The process ids of the nodes, in the order of the endpoints.
+    pub(super) processes: Vec<u32>,
+    pub(super) backend: B,
+    pub(super) schedule: Arc<Schedule>,
+    pub(super) writes: Arc<Gaps>,
+    pub(super) renewals: Arc<Gaps>,
+}
+
+impl<B: Backend> LeaderKiller<B> {
+    /// Runs all rounds and then stops the run. An error ends the rounds early.
+    pub(super) async fn run(self) -> (Vec<Round>, Option<Failure>) {
+        let mut rounds = Vec::new();
+        let mut failure = None;
+        while rounds.len() < self.rounds && self.schedule.is_running() {
+            match self.round().await {
+                Ok(Some(round)) => rounds.push(round),
+                // The run was interrupted.
+                Ok(None) => break,
+                Err(failed) => {
+                    failure = Some(failed);
+                    break;
+                }
+            }
+        }
+        self.schedule.stop();
+        (rounds, failure)
+    }
+
+    async fn round(&self) -> Result<Option<Round>, Failure> {
+        let Some((at, leader)) = self.wait_until_healthy().await? else {
+            return Ok(None);
+        };
+        self.schedule.wait_until(Instant::now() + self.settle).await;
+        if !self.schedule.is_running() {
+            return Ok(None);
+        }
+        self.writes.begin();
+        self.renewals.begin();
+        self.kill(at, &leader).await?;
+        self.schedule.wait_until(Instant::now() + self.settle).await;
+        let until = Instant::now() + HEALTHY_TIMEOUT;
+        while self.writes.silent_for() > ACKNOWLEDGEMENT_AGE_MAX || self.renewals.silent_for() > ACKNOWLEDGEMENT_AGE_MAX
+        {
+            if !self.schedule.is_running() {
+                return Ok(None);
+            }
+            if Instant::now() > until {
+                return Err(Failure::Unavailable(format!(
+                    "calls are still not acknowledged {} after {} was killed",
+                    durations::exact(self.settle + HEALTHY_TIMEOUT),
+                    leader.name
+                )));
+            }
+            self.schedule.wait_until(Instant::now() + CHECK_INTERVAL).await;
+        }
+        Ok(Some(Round {
+            leader: leader.name,
+            write_gap: self.writes.longest(),
+            renewal_gap: self.renewals.longest(),
+        }))
+    }
+
+    /// Waits until one node leads and, if a command restarts killed nodes, all nodes respond. Returns the leader with
+    /// its index among the endpoints, or `None` if the run is interrupted.
+    async fn wait_until_healthy(&self) -> Result<Option<(usize, Member)>, Failure> {
+        let endpoints = self.backend.endpoints();
+        let until = Instant::now() + HEALTHY_TIMEOUT;
+        while self.schedule.is_running() {
+            // If no node responds, try again.
+            let (known, absent) = members(&self.backend).await.unwrap_or_default();
+            let leaders: Vec<&Member> = known.iter().filter(|member| member.is_leader).collect();
+            if let [leader] = leaders[..]
+                && (absent.is_empty() || self.command.is_none())
+                && let Some(at) = endpoints.iter().position(|endpoint| *endpoint == leader.endpoint)
+            {
+                return Ok(Some((at, leader.clone())));
+            }
+            if Instant::now() > until {
+                return Err(Failure::Unavailable(format!(
+                    "the cluster is not healthy: {} of {} nodes respond, {} of them lead",
+                    known.len(),
+                    endpoints.len(),
+                    leaders.len()
+                )));
+            }
+            self.schedule.wait_until(Instant::now() + CHECK_INTERVAL).await;
+        }
+        Ok(None)
+    }
+
+    async fn kill(&self, at: usize, leader: &Member) -> Result<(), Failure> {
+        let Some(command) = &self.command else {
+            let id = self.processes.get(at).copied().unwrap_or_default();
+            return kill(id);
+        };
+        let status = tokio::process::Command::new("sh")
+            .arg("-c")
+            .arg(command)
+            .env("ROSTER_LEADER", &leader.name)
+            .env("ROSTER_LEADER_ENDPOINT", leader.endpoint.to_string())
+            .stdin(std::process::Stdio::null())
+            // The command's output must not mix with the report.
+            .stdout(std::process::Stdio::null())
+            .kill_on_drop(true)
+            .status()
+            .await;
+        match status {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(Failure::Failed(format!("--kill-command: {command}: {status}"))),
+            Err(error) => Err(Failure::Failed(format!("--kill-command: {error}"))),
+        }
+    }
+}
+
+/// Kills a process with SIGKILL.
+fn kill(id: u32) -> Result<(), Failure> {
+    let process = i32::try_from(id).ok().and_then(Pid::from_raw);
+    let process = process.ok_or_else(|| Failure::Usage(format!("--server-pids: invalid process id {id}")))?;
+    let killed = kill_process(process, Signal::KILL);
+    killed.map_err(|error| Failure::Failed(format!("--server-pids: cannot kill process {id}: {error}")))
+}

@@ -1,0 +1,299 @@
+//! `roster bench failover`: measures how long nothing is acknowledged after a leader is killed.
+
+mod leader_killer;
+
+use std::{sync::Arc, time::Duration};
+
+use clap::Args;
+use serde_json::{Map, Value, json};
+use tokio::task::JoinSet;
+
+use self::leader_killer::{HEALTHY_TIMEOUT, LeaderKiller, Round};
+use crate::{
+    Failure, Session,
+    backend::Backend,
+    clients::{ClientCore, NodeConnections, Renewer, Writer},
+    durations,
+    measure::{Fact, Gaps, LiveCounters, OperationStats, Pace, Report, Schedule, Tally, micros, run_client, time},
+    options::{CommonArgs, TTL_MAX, between, refused, tasks, wait},
+    run::{Bench, TaskResults},
+    target::transport_endpoint,
+};
+
+/// The timeout of a call, after which a client tries the next node.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Measures the longest time without an acknowledged write, and renewal, when the leader is killed
+///
+/// Clients write and renew all the time, and try the next node after an error. Each round waits until the cluster is
+/// healthy, kills the leader, and measures the gap.
+///
+/// --kill-command is run by sh, with the leader's name in ROSTER_LEADER and its address in ROSTER_LEADER_ENDPOINT. For
+/// several rounds, it must also restart the node. Without --kill-command, the leader's process is killed with SIGKILL
+/// and not restarted. This needs --server-pids in the order of --endpoints.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster bench failover --endpoints 127.0.0.1:7400,7401,7402 --server-pids 4711,4712,4713
+  roster bench failover --rounds 10 --kill-command 'systemctl kill -s KILL roster@$ROSTER_LEADER'
+  roster bench failover --rounds 5 --kill-command ./kill-and-restart.sh -o json")]
+pub struct FailoverBench {
+    /// Number of times that a leader is killed
+    #[arg(long, value_name = "R", default_value_t = 1, value_parser = |text: &str| between(text, 1, 1_000))]
+    rounds: usize,
+    /// Command that kills the leader
+    #[arg(long, value_name = "COMMAND")]
+    kill_command: Option<String>,
+    /// Time to wait before and after each kill
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = wait)]
+    settle: Duration,
+    /// Number of clients that write; as many others renew
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = tasks)]
+    clients: usize,
+    /// Total number of writes per second, and of renewals per second
+    #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    rate: u32,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// The result of one task.
+enum TaskResult {
+    Rounds(Vec<Round>, Option<Failure>),
+    Writes(Box<Tally>),
+    Renewals(Box<Tally>),
+}
+
+impl FailoverBench {
+    pub(super) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
+        self.check(session.backend.endpoints().len())?;
+        let connections = self.common.connections_for(2 * self.clients);
+        let mut bench = Bench::begin(session, &self.common, connections).await?;
+        let found = self.measure(&mut bench).await;
+        bench.finish(found).await
+    }
+
+    fn check(&self, endpoints: usize) -> Result<(), Failure> {
+        let processes = self.common.server_pids.len();
+        if self.kill_command.is_some() {
+            return Ok(());
+        }
+        if processes == 0 {
+            return refused("--kill-command", "required unless --server-pids is given");
+        }
+        if processes != endpoints {
+            let problem =
+                format!("got {processes} processes for {endpoints} endpoints: specify one for each, in the same order");
+            return refused("--server-pids", problem);
+        }
+        let minority = endpoints.saturating_sub(1) / 2;
+        if self.rounds > minority {
+            let problem =
+                format!("killed processes aren't restarted: of {endpoints} nodes, at most {minority} can fail");
+            return refused("--rounds", problem);
+        }
+        Ok(())
+    }
+
+    /// Returns the maximum duration of all rounds, which the clients' leases must outlive.
+    fn max_duration(&self) -> Duration {
+        let round = (self.settle + HEALTHY_TIMEOUT) * 2;
+        let rounds = u32::try_from(self.rounds).unwrap_or(u32::MAX);
+        round.saturating_mul(rounds.saturating_add(1)).min(TTL_MAX)
+    }
+
+    async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
+        let leases = bench.grant(2 * self.clients, self.max_duration()).await?;
+        let backend = bench.backend();
+        let mut connections = Vec::new();
+        for endpoint in backend.endpoints() {
+            let uri = transport_endpoint(endpoint).map_err(|error| Failure::Usage(format!("--endpoints: {error}")))?;
+            connections.push(backend.connection(uri.connect_lazy(), CALL_TIMEOUT).await?);
+        }
+        let connections: Arc<[_]> = connections.into();
+        let (writes, renewals) = (Arc::new(Gaps::new()), Arc::new(Gaps::new()));
+        let schedule = Schedule::open_ended();
+        let live = LiveCounters::for_tasks(2 * self.clients);
+        let mut tasks = JoinSet::new();
+        for number in 0..self.clients {
+            let other = |lease_id: i64, gaps: &Arc<Gaps>| ClientCore {
+                connections: NodeConnections::starting_at(connections.clone(), number),
+                pace: Pace::for_task(number, self.clients, Some(self.rate), schedule.began()),
+                lease_id,
+                gaps: gaps.clone(),
+            };
+            let renewer = Renewer(other(leases[2 * number], &renewals));
+            let writer = Writer {
+                core: other(leases[2 * number + 1], &writes),
+                service: bench.service(0),
+                number,
+                sent: 0,
+            };
+            let (of_renewer, of_writer) = (schedule.clone(), schedule.clone());
+            let (live_renewer, live_writer) = (live[2 * number].clone(), live[2 * number + 1].clone());
+            tasks.spawn(async move {
+                TaskResult::Renewals(Box::new(run_client(renewer, of_renewer, live_renewer).await.measured))
+            });
+            tasks.spawn(async move {
+                TaskResult::Writes(Box::new(run_client(writer, of_writer, live_writer).await.measured))
+            });
+        }
+        let killing = LeaderKiller {
+            rounds: self.rounds,
+            settle: self.settle,
+            command: self.kill_command.clone(),
+            processes: self.common.server_pids.clone(),
+            backend,
+            schedule: schedule.clone(),
+            writes,
+            renewals,
+        };
+        tasks.spawn(async move {
+            let (rounds, failure) = killing.run().await;
+            TaskResult::Rounds(rounds, failure)
+        });
+        let ran = bench.run_tasks("failover", &schedule, &live, tasks).await?;
+        self.report(bench, ran)
+    }
+
+    fn report(&self, bench: &Bench<'_, impl Backend>, ran: TaskResults<TaskResult>) -> Result<Report, Failure> {
+        let (mut writes, mut renewals) = (Tally::new(), Tally::new());
+        let (mut rounds, mut failure) = (Vec::new(), None);
+        for came in ran.tasks {
+            match came {
+                TaskResult::Writes(tally) => writes.merge(*tally),
+                TaskResult::Renewals(tally) => renewals.merge(*tally),
+                TaskResult::Rounds(done, failed) => (rounds, failure) = (done, failed),
+            }
+        }
+        if rounds.is_empty()
+            && let Some(failure) = failure
+        {
+            return Err(failure);
+        }
+        let mut parameters = Map::new();
+        parameters.insert("rounds".into(), self.rounds.into());
+        parameters.insert("kill_command".into(), self.kill_command.clone().into());
+        parameters.insert("settle".into(), durations::json(self.settle).into());
+        parameters.insert("clients".into(), self.clients.into());
+        parameters.insert("rate_per_second".into(), self.rate.into());
+        let over = ran.around.duration;
+        let measure = |name, tally| OperationStats {
+            name,
+            tally,
+            duration: over,
+        };
+        let mut report = bench.report("failover", parameters, ran.around, measure("write", writes));
+        report.others.push(measure("renew", renewals));
+        report.facts = facts(&rounds);
+        report.violation = failure.map(|failure| failure.to_string());
+        Ok(report)
+    }
+}
+
+/// Returns the gaps of each round, and their median and maximum.
+fn facts(rounds: &[Round]) -> Vec<Fact> {
+    let each = rounds.iter().map(|round| {
+        json!({
+            "leader": round.leader,
+            "write_gap_us": micros(round.write_gap),
+            "renewal_gap_us": micros(round.renewal_gap),
+        })
+    });
+    let mut facts = vec![Fact::new("rounds", each.collect::<Vec<Value>>(), "")];
+    let mut add = |what, median_field, longest_field, gap: fn(&Round) -> Duration| {
+        let mut gaps: Vec<u64> = rounds.iter().map(|round| micros(gap(round))).collect();
+        gaps.sort_unstable();
+        let (median, longest) = (gaps.get(gaps.len() / 2).copied(), gaps.last().copied());
+        let line = match (median, longest) {
+            (Some(median), Some(longest)) => format!(
+                "longest time without an acknowledged {what}: median {}, longest {} ({} rounds)",
+                time(median),
+                time(longest),
+                gaps.len()
+            ),
+            _ => String::new(),
+        };
+        facts.push(Fact::new(median_field, median, line));
+        facts.push(Fact::new(longest_field, longest, ""));
+    };
+    add("write", "write_gap_median_us", "write_gap_max_us", |round| {
+        round.write_gap
+    });
+    add("renewal", "renewal_gap_median_us", "renewal_gap_max_us", |round| {
+        round.renewal_gap
+    });
+    facts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn asked(rounds: usize, kill_command: Option<&str>, server_pids: &[u32]) -> FailoverBench {
+        FailoverBench {
+            rounds,
+            kill_command: kill_command.map(str::to_owned),
+            settle: Duration::from_secs(1),
+            clients: 1,
+            rate: 10,
+            common: CommonArgs {
+                server_pids: server_pids.to_vec(),
+                ..CommonArgs::default()
+            },
+        }
+    }
+
+    #[test]
+    fn impossible_kills_are_rejected() {
+        assert!(asked(10, Some("true"), &[]).check(3).is_ok());
+        assert!(asked(1, None, &[1, 2, 3]).check(3).is_ok());
+        for (args, endpoints, option) in [
+            (asked(1, None, &[]), 3, "--kill-command"),
+            (asked(1, None, &[1, 2]), 3, "--server-pids"),
+            (asked(2, None, &[1, 2, 3]), 3, "--rounds"),
+            (asked(1, None, &[1]), 1, "--rounds"),
+        ] {
+            let failure = args.check(endpoints).expect_err("invalid");
+            assert!(matches!(failure, Failure::Usage(_)));
+            assert!(failure.to_string().starts_with(option), "{}", failure.to_string());
+        }
+    }
+
+    #[test]
+    fn report_has_median_and_longest_gap() {
+        let round = |ms| Round {
+            leader: "n1".into(),
+            write_gap: Duration::from_millis(ms),
+            renewal_gap: Duration::from_millis(2 * ms),
+        };
+        let facts = facts(&[round(500), round(700), round(600)]);
+        let value = |field: &str| {
+            facts
+                .iter()
+                .find(|fact| fact.field == field)
+                .map(|fact| fact.value.clone())
+        };
+        assert_eq!(value("write_gap_median_us"), Some(600_000.into()));
+        assert_eq!(value("renewal_gap_max_us"), Some(1_400_000.into()));
+        assert_eq!(
+            value("rounds").and_then(|rounds| rounds.as_array().map(Vec::len)),
+            Some(3)
+        );
+        assert!(
+            facts
+                .iter()
+                .any(|fact| fact.line.contains("write: median 600 ms, longest 700 ms (3 rounds)"))
+        );
+    }
+
+    #[test]
+    fn report_without_rounds_has_no_gap() {
+        assert!(
+            facts(&[])
+                .iter()
+                .skip(1)
+                .all(|fact| fact.value.is_null() && fact.line.is_empty())
+        );
+    }
+}

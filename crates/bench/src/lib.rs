@@ -1,0 +1,91 @@
+//! The workloads of `roster bench`, which measure the performance of a running cluster.
+//!
+//! Each [`Workload`] is written against the traits in [`backend`]. [`Roster`] implements them here, and `benches/etcd`
+//! implements them for etcd.
+//!
+//! All clients run in this process. They call the API through its generated stubs, without the client library's
+//! retries, so each response and each error of a node is counted. An operation is measured if it was sent after the
+//! warm-up. Each task measures for itself, and the results are merged at the end.
+//!
+//! The services of a run have unique names. At the end, the run revokes its leases, which removes its instances. Only
+//! `register` and `memory --keep` leave theirs to expire.
+//!
+//! `run` sets a run up, supervises its tasks and cleans up. `measure` contains everything that doesn't depend on
+//! Roster's API, such as the schedule, the histograms and the report. Each workload has a module of its own.
+
+pub mod backend;
+mod batch_register;
+mod clients;
+mod closed_loop;
+mod durations;
+mod expiry;
+mod failover;
+mod failure;
+mod keepalive;
+mod list;
+pub mod measure;
+mod memory;
+mod options;
+mod register;
+mod register_shared;
+mod roster;
+mod run;
+mod sample;
+mod session;
+mod shared_lease;
+mod target;
+mod watch;
+
+use clap::Subcommand;
+
+use self::{
+    backend::Backend, batch_register::BatchRegisterBench, expiry::ExpiryBench, failover::FailoverBench,
+    keepalive::KeepaliveBench, list::ListBench, memory::MemoryBench, register::RegisterBench,
+    register_shared::RegisterSharedBench, watch::WatchBench,
+};
+pub use self::{
+    failure::Failure,
+    roster::Roster,
+    sample::sample,
+    session::{Console, Session},
+    target::transport_endpoint,
+};
+
+/// The workloads.
+#[derive(Subcommand, Debug)]
+#[allow(
+    missing_docs,
+    reason = "a doc comment would replace the help text of the options struct"
+)]
+pub enum Workload {
+    Register(RegisterBench),
+    RegisterShared(RegisterSharedBench),
+    BatchRegister(BatchRegisterBench),
+    #[command(visible_alias = "keep-alive")]
+    Keepalive(KeepaliveBench),
+    List(ListBench),
+    Watch(WatchBench),
+    Expiry(ExpiryBench),
+    Failover(FailoverBench),
+    Memory(MemoryBench),
+}
+
+impl Workload {
+    /// Runs the workload, prints its report and cleans up.
+    ///
+    /// # Errors
+    /// The setup fails, no operation succeeds, or the cluster violates a guarantee.
+    pub async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
+        match self {
+            Self::Register(args) => args.run(session).await,
+            Self::RegisterShared(args) => args.run(session).await,
+            Self::BatchRegister(args) => args.run(session).await,
+            Self::Keepalive(args) => args.run(session).await,
+            Self::List(args) => args.run(session).await,
+            Self::Watch(args) => args.run(session).await,
+            Self::Expiry(args) => args.run(session).await,
+            Self::Failover(args) => args.run(session).await,
+            Self::Memory(args) => args.run(session).await,
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! `roster bench list`: lists the instances of one service.
+
+use clap::{Args, ValueEnum};
+use roster_api::limits::PAGE_MAX;
+
+use crate::{
+    Failure, Session,
+    backend::{Backend, Connection, ListQuery},
+    closed_loop::{ClosedLoopResult, closed_loop},
+    measure::{CallError, Caller, OperationStats, Report},
+    options::{LoadArgs, between},
+    run::Bench,
+};
+
+/// The consistency of the lists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Consistency {
+    /// Includes every acknowledged write; needs a quorum
+    Linearizable,
+    /// Shows the state of the called node; works without a quorum
+    Stale,
+}
+
+/// Lists the instances of a service
+///
+/// Registers the instances first, under a lease that is revoked at the end. A list that lacks some of them counts as an
+/// error (INCOMPLETE). The clients count the records without decoding them, so that the result depends on the nodes and
+/// not on this process.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster bench list --clients 16
+  roster bench list --consistency stale --to follower
+  roster bench list --instances 5000")]
+pub struct ListBench {
+    /// Number of instances, all on one page
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| between(text, 1, PAGE_MAX))]
+    instances: usize,
+    /// Consistency of the lists
+    #[arg(long, value_enum, value_name = "HOW", default_value = "linearizable")]
+    consistency: Consistency,
+    #[command(flatten)]
+    load: LoadArgs,
+}
+
+impl ListBench {
+    pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
+        let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
+        let found = self.measure(&mut bench).await;
+        bench.finish(found).await
+    }
+
+    async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
+        let query = ListQuery {
+            service: bench.service(0),
+            instances: self.instances,
+            stale: self.consistency == Consistency::Stale,
+            min_revision: 0,
+        };
+        self.populate(bench, query.clone()).await?;
+        let callers = (0..self.load.clients)
+            .map(|number| ListClient {
+                connection: bench.target.connection(number),
+                query: query.clone(),
+            })
+            .collect();
+        let ClosedLoopResult { tally, around, .. } = closed_loop(bench, "list", self.load.span, callers).await?;
+        let mut parameters = self.load.parameters();
+        parameters.insert("instances".into(), self.instances.into());
+        let consistency = if query.stale { "stale" } else { "linearizable" };
+        parameters.insert("consistency".into(), consistency.into());
+        let main = OperationStats {
+            name: "list",
+            tally,
+            duration: around.duration,
+        };
+        Ok(bench.report("list", parameters, around, main))
+    }
+
+    /// Registers the instances, and waits until each called node has them. Before that, a stale list may lack some
+    /// without being wrong.
+    async fn populate(&self, bench: &mut Bench<'_, impl Backend>, mut query: ListQuery) -> Result<(), Failure> {
+        let lease_id = bench.grant(1, self.load.span.lease_ttl()).await?.remove(0);
+        let (backend, target) = (bench.backend(), bench.target.clone());
+        let work = backend.populate(&query.service, self.instances, lease_id);
+        query.min_revision = bench.set_up("registering instances", work).await?;
+        let work = async move {
+            for number in 0..target.connections() {
+                let listed = target.connection(number).list(&query).await;
+                listed.map_err(|error| error.failure("list"))?;
+            }
+            Ok(())
+        };
+        bench.set_up("waiting for the nodes", work).await
+    }
+}
+
+struct ListClient<C> {
+    connection: C,
+    query: ListQuery,
+}
+
+impl<C: Connection> Caller for ListClient<C> {
+    async fn call(&mut self) -> Result<u64, CallError> {
+        let count = self.connection.list(&self.query).await?;
+        if count == self.query.instances {
+            Ok(1)
+        } else {
+            let message = format!("got {count} instances, expected {}", self.query.instances);
+            Err(CallError::new("INCOMPLETE", message))
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! The report of a run, as one JSON object for scripts.
+//!
+//! Its fields have their units last:
+//!
+//! - `workload`, `parameters`, `interrupted` and `measured_seconds`
+//! - for the workload's main operation `operations`, `per_second`, `p50_us`, `p99_us`, `p999_us`, `max_us` (`null`
+//!   without operations), `errors` and `errors_by_reason`
+//! - for each other kind of operation an object with the same fields, under its name
+//! - further results of the workload
+//! - `server`, the resources that the servers used (`null` without `--server-pids`)
+
+use std::time::Duration;
+
+use serde_json::{Map, Value, json};
+
+use super::{
+    figures::{per_second, signed},
+    processes::ServerUsage,
+    tally::Tally,
+};
+
+/// The measurements of one kind of operation.
+#[derive(Debug)]
+pub struct OperationStats {
+    /// The name in the table. The JSON field is the same, with underscores.
+    pub name: &'static str,
+    /// The counts, latencies and errors.
+    pub tally: Tally,
+    /// The time in which the operations took place, for their rate.
+    pub duration: Duration,
+}
+
+/// A further result of a workload.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Fact {
+    /// The name of the JSON field, which ends with the unit.
+    pub field: &'static str,
+    /// The value for scripts.
+    pub value: Value,
+    /// The line for people. An empty line isn't printed.
+    pub line: String,
+}
+
+impl Fact {
+    /// Creates a result from its JSON field, its value and its line.
+    pub fn new(field: &'static str, value: impl Into<Value>, line: impl Into<String>) -> Self {
+        Self {
+            field,
+            value: value.into(),
+            line: line.into(),
+        }
+    }
+}
+
+/// The report of a run.
+#[derive(Debug)]
+pub struct Report {
+    /// The name of the workload on the command line.
+    pub workload: &'static str,
+    /// The parameters of the run.
+    pub parameters: Map<String, Value>,
+    /// Whether the run was interrupted.
+    pub interrupted: bool,
+    /// The main operation of the workload.
+    pub main: OperationStats,
+    /// Other operations that took place at the same time.
+    pub others: Vec<OperationStats>,
+    /// Further results.
+    pub facts: Vec<Fact>,
+    /// The resources that the servers used during the measurement.
+    pub server: ServerUsage,
+    /// The violation of a promise, which makes the command fail.
+    pub violation: Option<String>,
+}
+
+impl Report {
+    pub(crate) fn measures(&self) -> impl Iterator<Item = &OperationStats> {
+        std::iter::once(&self.main).chain(&self.others)
+    }
+
+    /// Returns the CPU time in microseconds and the growth of the resident memory in bytes, of all servers together,
+    /// for each operation.
+    pub(crate) fn per_operation(&self) -> Option<(f64, f64)> {
+        let ServerUsage::Known(begin, end) = &self.server else {
+            return None;
+        };
+        let operations = self.main.tally.operations;
+        if operations == 0 {
+            return None;
+        }
+        let cpu = end.cpu.saturating_sub(begin.cpu).as_secs_f64() * 1e6;
+        let grown = signed(end.total_resident_bytes()) - signed(begin.total_resident_bytes());
+        Some((cpu / operations as f64, grown as f64 / operations as f64))
+    }
+
+    /// Returns the JSON object.
+    #[must_use]
+    pub fn object(&self) -> Value {
+        let mut object = Map::new();
+        object.insert("workload".into(), self.workload.into());
+        object.insert("parameters".into(), self.parameters.clone().into());
+        object.insert("interrupted".into(), self.interrupted.into());
+        object.insert("measured_seconds".into(), self.main.duration.as_secs_f64().into());
+        object.extend(self.main.fields());
+        for measure in &self.others {
+            object.insert(measure.name.replace([' ', '-'], "_"), measure.fields().into());
+        }
+        for fact in &self.facts {
+            object.insert(fact.field.into(), fact.value.clone());
+        }
+        object.insert("server".into(), self.server_object());
+        object.into()
+    }
+
+    /// Returns `null` if no process ids were given. If the usage is unknown, its fields are `null` and `problem` has
+    /// the reason.
+    fn server_object(&self) -> Value {
+        let (known, problem) = match &self.server {
+            ServerUsage::NotRequested => return Value::Null,
+            ServerUsage::Unknown(problem) => (None, Some(problem)),
+            ServerUsage::Known(begin, end) => (Some((begin, end)), None),
+        };
+        let each = self.per_operation();
+        json!({
+            "processes": known.map(|(_, end)| end.resident_bytes.len()),
+            "cpu_seconds": known.map(|(begin, end)| end.cpu.saturating_sub(begin.cpu).as_secs_f64()),
+            "cpu_us_per_operation": each.map(|(cpu_us, _)| cpu_us),
+            "resident_bytes_begin": known.map(|(begin, _)| &begin.resident_bytes),
+            "resident_bytes_end": known.map(|(_, end)| &end.resident_bytes),
+            "resident_bytes_per_operation": each.map(|(_, resident_bytes)| resident_bytes),
+            "problem": problem,
+        })
+    }
+}
+
+impl OperationStats {
+    pub(crate) fn per_second(&self) -> f64 {
+        per_second(self.tally.operations, self.duration)
+    }
+
+    fn fields(&self) -> Map<String, Value> {
+        let tally = &self.tally;
+        let known = !tally.latency_us.is_empty();
+        let quantile = |share| Value::from(known.then(|| tally.latency_us.value_at_quantile(share)));
+        let by_reason: Map<String, Value> = tally
+            .errors
+            .iter()
+            .map(|(reason, count, first)| (reason.to_owned(), json!({ "count": count, "first": first })))
+            .collect();
+        let mut fields = Map::new();
+        fields.insert("operations".into(), tally.operations.into());
+        fields.insert("per_second".into(), self.per_second().into());
+        fields.insert("p50_us".into(), quantile(0.5));
+        fields.insert("p99_us".into(), quantile(0.99));
+        fields.insert("p999_us".into(), quantile(0.999));
+        fields.insert("max_us".into(), known.then(|| tally.latency_us.max()).into());
+        fields.insert("errors".into(), tally.errors.total().into());
+        fields.insert("errors_by_reason".into(), by_reason.into());
+        fields
+    }
+}

@@ -1,0 +1,224 @@
+//! Formats the report of a run for people, and decides whether the run failed.
+
+use crate::{
+    Failure,
+    measure::{Report, ServerUsage, bytes, rate, signed, time},
+};
+
+impl Report {
+    /// The headings of [`Self::rows`].
+    pub const HEADINGS: [&str; 10] = [
+        "OPERATION",
+        "COUNT",
+        "PER SECOND",
+        "P50",
+        "P99",
+        "P99.9",
+        "MAX",
+        "ERRORS",
+        "SERVER CPU / OP",
+        "SERVER MEMORY / OP",
+    ];
+
+    /// Returns the lines below the table.
+    pub fn lines(&self) -> Vec<String> {
+        let facts = self.facts.iter().map(|fact| fact.line.clone());
+        let mut lines: Vec<String> = facts.filter(|line| !line.is_empty()).collect();
+        if let ServerUsage::Known(_, end) = &self.server {
+            let each: Vec<String> = end.resident_bytes.iter().map(|&size| bytes(signed(size))).collect();
+            lines.push(format!("server memory at the end: {}", each.join(", ")));
+        }
+        for measure in self.measures() {
+            for (reason, count, message) in measure.tally.errors.iter() {
+                let name = measure.name;
+                lines.push(format!(
+                    "failed {name} operations: {count} with {reason}, first error: {message}"
+                ));
+            }
+        }
+        lines
+    }
+
+    /// Returns the warnings about incomplete results.
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if self.interrupted {
+            notes.push("the run was interrupted: the results cover the time until then".into());
+        }
+        if let ServerUsage::Unknown(problem) = &self.server {
+            notes.push(format!("the CPU time and memory of the servers are unknown: {problem}"));
+        }
+        notes
+    }
+
+    /// Returns an error if a promise was violated, or if all operations failed.
+    pub(crate) fn judge(&self) -> Result<(), Failure> {
+        if let Some(broken) = &self.violation {
+            return Err(Failure::Failed(broken.clone()));
+        }
+        let tally = &self.main.tally;
+        match tally.errors.iter().next() {
+            Some((reason, _, message)) if tally.operations == 0 => {
+                Err(Failure::Failed(format!("no operation succeeded: {reason}: {message}")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a table row for each kind of operation.
+    pub fn rows(&self) -> Vec<[String; 10]> {
+        let mut rows = Vec::new();
+        for (at, measure) in self.measures().enumerate() {
+            let tally = &measure.tally;
+            let known = !tally.latency_us.is_empty();
+            let quantile = |share| known.then(|| tally.latency_us.value_at_quantile(share));
+            let time = |us: Option<u64>| us.map_or_else(|| "-".to_owned(), time);
+            let (cpu, memory) = if at == 0 {
+                self.server_cells()
+            } else {
+                (String::new(), String::new())
+            };
+            rows.push([
+                measure.name.to_owned(),
+                tally.operations.to_string(),
+                rate(measure.per_second()),
+                time(quantile(0.5)),
+                time(quantile(0.99)),
+                time(quantile(0.999)),
+                time(known.then(|| tally.latency_us.max())),
+                tally.errors.total().to_string(),
+                cpu,
+                memory,
+            ]);
+        }
+        rows
+    }
+
+    fn server_cells(&self) -> (String, String) {
+        match (&self.server, self.per_operation()) {
+            (ServerUsage::NotRequested, _) => ("no --server-pids".into(), "no --server-pids".into()),
+            (ServerUsage::Unknown(_), _) | (_, None) => ("unknown".into(), "unknown".into()),
+            (ServerUsage::Known(..), Some((cpu_us, resident_bytes))) => {
+                (format!("{cpu_us:.1} µs"), format!("{resident_bytes:.0} B"))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::Value;
+
+    use super::*;
+    use crate::measure::{CallError, Fact, OperationStats, Tally, Usage};
+
+    fn used(cpu_ms: u64, resident_bytes: u64) -> Usage {
+        Usage {
+            cpu: Duration::from_millis(cpu_ms),
+            resident_bytes: vec![resident_bytes, resident_bytes],
+        }
+    }
+
+    fn report(server: ServerUsage) -> Report {
+        let mut tally = Tally::new();
+        for ms in 1..=100 {
+            tally.done(1, Duration::from_millis(ms));
+        }
+        tally.failed(CallError::new("NO_LEADER", "none is known"));
+        Report {
+            workload: "register",
+            parameters: [("clients".to_owned(), Value::from(16))].into_iter().collect(),
+            interrupted: false,
+            main: OperationStats {
+                name: "register",
+                tally,
+                duration: Duration::from_secs(2),
+            },
+            others: vec![OperationStats {
+                name: "writes-before",
+                tally: Tally::new(),
+                duration: Duration::ZERO,
+            }],
+            facts: vec![Fact::new("lost_events", 0, "lost 0")],
+            server,
+            violation: None,
+        }
+    }
+
+    #[test]
+    fn table_shows_rates_latencies_errors_and_usage() {
+        let known = ServerUsage::Known(used(100, 1_000_000), used(200, 1_005_000));
+        let report = report(known);
+        assert!(report.judge().is_ok());
+        let rows: Vec<String> = report.rows().iter().map(|row| row.join("|")).collect();
+        assert_eq!(
+            rows,
+            [
+                "register|100|50.0|50.0 ms|99.0 ms|100 ms|100 ms|1|1000.0 µs|100 B",
+                "writes-before|0|0.0|-|-|-|-|0||"
+            ]
+        );
+        assert_eq!(
+            report.lines(),
+            [
+                "lost 0",
+                "server memory at the end: 981.4 KiB, 981.4 KiB",
+                "failed register operations: 1 with NO_LEADER, first error: none is known",
+            ]
+        );
+    }
+
+    #[test]
+    fn table_explains_missing_server_usage() {
+        assert_eq!(
+            report(ServerUsage::NotRequested).rows()[0][8..],
+            ["no --server-pids"; 2]
+        );
+        let unknown = report(ServerUsage::Unknown("process 7 has exited".into()));
+        assert_eq!(unknown.rows()[0][8..], ["unknown"; 2]);
+        assert!(unknown.notes()[0].contains("process 7 has exited"));
+    }
+
+    #[test]
+    fn json_output_is_one_object() {
+        let known = ServerUsage::Known(used(100, 1_000_000), used(200, 900_000));
+        let object = report(known).object();
+        assert_eq!(object["workload"], "register");
+        assert_eq!(object["parameters"]["clients"], 16);
+        assert_eq!(object["operations"], 100);
+        assert_eq!(object["per_second"], 50.0);
+        assert_eq!(object["measured_seconds"], 2.0);
+        let p50 = object["p50_us"].as_u64().expect("a number");
+        assert!((49_900..=50_100).contains(&p50), "{p50}");
+        assert_eq!(object["errors"], 1);
+        assert_eq!(object["errors_by_reason"]["NO_LEADER"]["count"], 1);
+        assert_eq!(object["writes_before"]["p99_us"], Value::Null);
+        assert_eq!(object["lost_events"], 0);
+        assert_eq!(object["server"]["cpu_us_per_operation"], 1_000.0);
+        assert_eq!(object["server"]["resident_bytes_per_operation"], -2_000.0);
+        assert_eq!(
+            report(ServerUsage::NotRequested).object().get("server"),
+            Some(&Value::Null)
+        );
+    }
+
+    #[test]
+    fn violation_or_lack_of_successes_fails_the_run() {
+        let mut broken = report(ServerUsage::NotRequested);
+        broken.violation = Some("1 event was lost".into());
+        assert!(
+            broken
+                .judge()
+                .is_err_and(|failure| failure.to_string() == "1 event was lost")
+        );
+        let mut failed = report(ServerUsage::NotRequested);
+        failed.main.tally.operations = 0;
+        assert!(
+            failed
+                .judge()
+                .is_err_and(|failure| failure.to_string().contains("NO_LEADER"))
+        );
+    }
+}

@@ -1,0 +1,234 @@
+//! The options that several workloads share, and their limits.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use roster_api::limits::{TTL_MAX_MS, TTL_MIN_MS};
+use serde_json::{Map, Value};
+
+use crate::{Failure, durations};
+
+/// The maximum number of clients, streams or watchers. Each of them is a task.
+const TASKS_MAX: usize = 100_000;
+/// The maximum number of connections.
+const CONNECTIONS_MAX: usize = 10_000;
+/// The maximum duration of a measurement, in seconds. Leases that aren't renewed must outlive the run, and their TTL is
+/// at most 24 h.
+const SECONDS_MAX: u64 = 12 * 60 * 60;
+/// The maximum duration of the warm-up, in seconds.
+const WARMUP_MAX: u64 = 60 * 60;
+/// The number of clients that share a connection if `--connections` isn't given.
+const CLIENTS_PER_CONNECTION: usize = 16;
+/// The time that leases live beyond the end of the measurement, so that none expires during it.
+const TTL_BEYOND: Duration = Duration::from_secs(60);
+
+/// The maximum duration of a wait or a call.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
+/// The maximum TTL.
+pub(crate) const TTL_MAX: Duration = Duration::from_millis(TTL_MAX_MS);
+
+/// The nodes that a run calls.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum NodeSelection {
+    /// The leader
+    Leader,
+    /// The followers, in turn
+    Follower,
+    /// All nodes, in turn
+    #[default]
+    All,
+}
+
+/// The options of all workloads.
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Options of all workloads")]
+pub(crate) struct CommonArgs {
+    /// Nodes to call, out of those in --endpoints
+    #[arg(long, value_enum, value_name = "WHICH", default_value_t)]
+    pub(crate) to: NodeSelection,
+    /// Number of connections, spread over the called nodes [default: one for 16 clients, but at least one for each
+    /// node]
+    #[arg(long, value_name = "N", value_parser = |text: &str| between(text, 1, CONNECTIONS_MAX))]
+    pub(crate) connections: Option<usize>,
+    /// Process ids of the servers, if they run on this machine, to measure their CPU time and memory
+    #[arg(long, value_name = "PID,…", value_delimiter = ',')]
+    pub(crate) server_pids: Vec<u32>,
+    /// Print the progress even if standard error is not a terminal
+    #[arg(long)]
+    pub(crate) progress: bool,
+}
+
+impl CommonArgs {
+    /// Returns the number of connections that `clients` share.
+    pub(crate) fn connections_for(&self, clients: usize) -> Connections {
+        match self.connections {
+            Some(count) => Connections::Exactly(count),
+            None => Connections::AtLeast(clients.div_ceil(CLIENTS_PER_CONNECTION)),
+        }
+    }
+}
+
+/// The requested number of connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Connections {
+    Exactly(usize),
+    /// This many, or one for each node if that is more.
+    AtLeast(usize),
+}
+
+impl Connections {
+    /// Returns the number of connections to open if `nodes` are called.
+    pub(crate) fn to(self, nodes: usize) -> usize {
+        match self {
+            Self::Exactly(count) => count,
+            Self::AtLeast(count) => count.max(nodes),
+        }
+    }
+}
+
+/// The duration of a workload that runs for a fixed time.
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct DurationArgs {
+    /// Duration of the measurement, in seconds
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
+    pub(crate) seconds: u64,
+    /// Duration of the warm-up before the measurement, in seconds
+    #[arg(long, value_name = "S", default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=WARMUP_MAX))]
+    pub(crate) warmup: u64,
+}
+
+impl DurationArgs {
+    pub(crate) fn warmup(self) -> Duration {
+        Duration::from_secs(self.warmup)
+    }
+
+    pub(crate) fn measured(self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+
+    /// Returns the TTL of leases that must outlive the run without being renewed.
+    pub(crate) fn lease_ttl(self) -> Duration {
+        self.warmup() + self.measured() + TTL_BEYOND
+    }
+
+    /// Adds the durations to the parameters of a report.
+    pub(crate) fn describe(self, parameters: &mut Map<String, Value>) {
+        parameters.insert("seconds".into(), self.seconds.into());
+        parameters.insert("warmup_seconds".into(), self.warmup.into());
+    }
+}
+
+/// The options of workloads whose clients each make one call at a time.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct LoadArgs {
+    /// Number of clients, each with one call at a time
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = tasks)]
+    pub(crate) clients: usize,
+    #[command(flatten)]
+    pub(crate) span: DurationArgs,
+    #[command(flatten)]
+    pub(crate) common: CommonArgs,
+}
+
+impl LoadArgs {
+    /// Returns the number of connections that the clients share.
+    pub(crate) fn connections(&self) -> Connections {
+        self.common.connections_for(self.clients)
+    }
+
+    /// Returns the parameters for the report.
+    pub(crate) fn parameters(&self) -> Map<String, Value> {
+        let mut parameters = Map::new();
+        parameters.insert("clients".into(), self.clients.into());
+        self.span.describe(&mut parameters);
+        parameters
+    }
+}
+
+/// Parses a number of tasks.
+pub(crate) fn tasks(text: &str) -> Result<usize, String> {
+    between(text, 1, TASKS_MAX)
+}
+
+/// Parses a number from `least` to `most`.
+pub(crate) fn between(text: &str, least: usize, most: usize) -> Result<usize, String> {
+    let number = text.parse().ok().filter(|number| (least..=most).contains(number));
+    number.ok_or_else(|| format!("invalid number {text:?}: expected {least} to {most}"))
+}
+
+/// Parses a TTL: 1 s to 24 h, in whole milliseconds.
+pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
+    let span = durations::parse(text)?;
+    let allowed = Duration::from_millis(TTL_MIN_MS)..=TTL_MAX;
+    if allowed.contains(&span) && span.subsec_nanos().is_multiple_of(1_000_000) {
+        Ok(span)
+    } else {
+        Err(format!(
+            "invalid TTL {text:?}: expected 1s to 24h, in whole milliseconds"
+        ))
+    }
+}
+
+/// Parses a wait of at most one hour. Longer ones are probably mistakes.
+pub(crate) fn wait(text: &str) -> Result<Duration, String> {
+    match durations::parse(text)? {
+        wait if wait <= WAIT_MAX => Ok(wait),
+        _ => Err(format!("invalid duration {text:?}: expected at most 1h")),
+    }
+}
+
+/// Returns a usage error that names the option.
+pub(crate) fn refused<T>(option: &str, problem: impl AsRef<str>) -> Result<T, Failure> {
+    Err(Failure::Usage(format!("{option}: {}", problem.as_ref())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn out_of_range_number_is_rejected() {
+        assert_eq!(between("1", 1, 10), Ok(1));
+        assert_eq!(between("10", 1, 10), Ok(10));
+        for text in ["0", "11", "-1", "1.5", "", "many"] {
+            let problem = between(text, 1, 10).expect_err("out of bounds");
+            assert!(problem.contains("expected 1 to 10"), "{problem}");
+        }
+    }
+
+    #[test]
+    fn invalid_ttl_is_rejected() {
+        assert_eq!(ttl("1s"), Ok(Duration::from_secs(1)));
+        assert_eq!(ttl("1500ms"), Ok(Duration::from_millis(1_500)));
+        assert_eq!(ttl("24h"), Ok(Duration::from_secs(86_400)));
+        for text in ["999ms", "25h", "1s1us", "10"] {
+            assert!(ttl(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn wait_is_limited_to_one_hour() {
+        assert_eq!(wait("0s"), Ok(Duration::ZERO));
+        assert_eq!(wait("1h"), Ok(WAIT_MAX));
+        assert!(wait("61m").is_err() && wait("1000000years").is_err() && wait("soon").is_err());
+    }
+
+    #[test]
+    fn default_connects_to_each_node() {
+        let mut common = CommonArgs::default();
+        assert_eq!(common.connections_for(1).to(3), 3);
+        assert_eq!(common.connections_for(128).to(3), 8);
+        assert_eq!(common.connections_for(17).to(1), 2);
+        common.connections = Some(1);
+        assert_eq!(common.connections_for(128).to(3), 1);
+    }
+
+    #[test]
+    fn leases_outlive_the_longest_run() {
+        let span = DurationArgs {
+            seconds: SECONDS_MAX,
+            warmup: WARMUP_MAX,
+        };
+        assert!(span.lease_ttl() <= TTL_MAX);
+    }
+}

@@ -1,0 +1,196 @@
+//! The measured calls to a Roster node.
+
+use std::{ops::Range, time::Duration};
+
+use futures_util::StreamExt as _;
+use prost::{Message as _, bytes::Bytes};
+use roster_api::{
+    raw,
+    time::duration_to_proto,
+    v1::{self, read_options::Consistency, register_request::Hold, renew_result::Outcome},
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use super::stubs::{leases_client::LeasesClient, registry_client::RegistryClient};
+use crate::{
+    Failure,
+    backend::{Connection, ExpiryMessage, Lease, ListQuery, Renewed, Responses, WatchMessage},
+    measure::{CallError, Mark},
+};
+
+/// A connection to a Roster node.
+#[derive(Clone)]
+pub struct RosterConnection {
+    registry: RegistryClient<Channel>,
+    leases: LeasesClient<Channel>,
+    namespace: String,
+    timeout: Duration,
+}
+
+impl RosterConnection {
+    pub(super) fn new(channel: Channel, namespace: String, timeout: Duration) -> Self {
+        Self {
+            registry: RegistryClient::new(channel.clone()),
+            leases: LeasesClient::new(channel),
+            namespace,
+            timeout,
+        }
+    }
+
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request.set_timeout(self.timeout);
+        request
+    }
+
+    fn selector(&self, service: &str) -> v1::Selector {
+        let names = vec![service.to_owned()];
+        v1::Selector {
+            namespace: self.namespace.clone(),
+            scope: Some(v1::selector::Scope::Services(v1::Services { names })),
+            ..Default::default()
+        }
+    }
+}
+
+impl Connection for RosterConnection {
+    type Registration = v1::RegisterRequest;
+    type Registered = raw::RegisterResponse;
+    type Renewal = v1::RenewRequest;
+    type Changes = Vec<Bytes>;
+
+    fn registration(&self, service: &str, id: String, version: Option<String>, lease: Lease) -> Self::Registration {
+        let mut instance = instance(&self.namespace, service, id);
+        instance.version = version.unwrap_or(instance.version);
+        let hold = match lease {
+            Lease::Own(ttl) => Hold::OwnLease(v1::OwnLease {
+                ttl: Some(duration_to_proto(ttl)),
+            }),
+            Lease::Shared(lease_id) => Hold::LeaseId(lease_id),
+        };
+        v1::RegisterRequest {
+            instance: Some(instance),
+            hold: Some(hold),
+            request_id: roster_client::request_id(),
+            ..Default::default()
+        }
+    }
+
+    async fn register(&mut self, registration: Self::Registration) -> Result<Self::Registered, CallError> {
+        Ok(self.registry.register(self.request(registration)).await?.into_inner())
+    }
+
+    fn lease_id(registered: Self::Registered) -> Result<i64, CallError> {
+        match v1::Instance::decode(registered.instance) {
+            Ok(instance) => Ok(instance.lease_id),
+            Err(error) => Err(CallError::new("INTERNAL", error.to_string())),
+        }
+    }
+
+    async fn register_batch(&mut self, service: &str, ids: Range<u64>, lease_id: i64) -> Result<(), CallError> {
+        let request = self.request(batch_request(&self.namespace, service, ids, lease_id));
+        self.registry.batch_register(request).await?;
+        Ok(())
+    }
+
+    async fn list(&mut self, query: &ListQuery) -> Result<usize, CallError> {
+        let consistency = if query.stale {
+            Consistency::Stale
+        } else {
+            Consistency::Linearizable
+        };
+        let request = self.request(v1::ListRequest {
+            selector: Some(self.selector(&query.service)),
+            read: Some(v1::ReadOptions {
+                consistency: consistency.into(),
+                min_revision: query.min_revision,
+                ..Default::default()
+            }),
+            page_size: i32::try_from(query.instances).unwrap_or(i32::MAX),
+            ..Default::default()
+        });
+        let page = self.registry.list(request).await?.into_inner();
+        if !page.next_page_token.is_empty() {
+            return Err(CallError::new("INCOMPLETE", "the list has more than one page"));
+        }
+        Ok(page.instances.len())
+    }
+
+    async fn grant(&mut self, ttl: Duration) -> Result<i64, CallError> {
+        let granted = self.leases.grant_lease(self.request(grant_request(ttl))).await?;
+        Ok(granted.into_inner().lease.unwrap_or_default().lease_id)
+    }
+
+    async fn renew(&mut self, lease_id: i64) -> Result<Renewed, CallError> {
+        let request = self.request(Self::renewal(0, std::iter::once(lease_id)));
+        Ok(renewed(self.leases.renew(request).await?.get_ref()))
+    }
+
+    fn renewal(seq: i64, lease_ids: impl Iterator<Item = i64>) -> Self::Renewal {
+        let lease_ids = lease_ids.collect();
+        v1::RenewRequest { seq, lease_ids }
+    }
+
+    async fn keep_alive(&mut self, requests: mpsc::Receiver<Self::Renewal>) -> Result<Responses<Renewed>, CallError> {
+        let responses = self.leases.keep_alive(ReceiverStream::new(requests)).await?;
+        Ok(responses.into_inner().map(|response| Ok(renewed(&response?))).boxed())
+    }
+
+    async fn watch(&mut self, service: &str, count: usize) -> Result<Responses<WatchMessage<Vec<Bytes>>>, CallError> {
+        let selector = self.selector(service);
+        super::watch::open(&mut self.registry, selector, count).await
+    }
+
+    fn marks(changes: &Self::Changes) -> impl Iterator<Item = Option<Mark>> {
+        changes.iter().map(|change| super::watch::parse_mark(change))
+    }
+
+    async fn watch_expiry(&mut self, service: &str) -> Result<Responses<ExpiryMessage>, Failure> {
+        let selector = self.selector(service);
+        super::watch::open_expiry(&mut self.registry, selector).await
+    }
+}
+
+fn instance(namespace: &str, service: &str, id: String) -> v1::Instance {
+    crate::sample(v1::InstanceKey {
+        namespace: namespace.to_owned(),
+        service: service.to_owned(),
+        id,
+    })
+}
+
+pub(super) fn batch_request(
+    namespace: &str,
+    service: &str,
+    ids: Range<u64>,
+    lease_id: i64,
+) -> v1::BatchRegisterRequest {
+    v1::BatchRegisterRequest {
+        instances: ids.map(|id| instance(namespace, service, id.to_string())).collect(),
+        hold: Some(v1::batch_register_request::Hold::LeaseId(lease_id)),
+        request_id: roster_client::request_id(),
+    }
+}
+
+pub(super) fn grant_request(ttl: Duration) -> v1::GrantLeaseRequest {
+    v1::GrantLeaseRequest {
+        ttl: Some(duration_to_proto(ttl)),
+        ..Default::default()
+    }
+}
+
+pub(super) fn count(results: &[v1::RenewResult], outcome: Outcome) -> usize {
+    results.iter().filter(|result| result.outcome() == outcome).count()
+}
+
+fn renewed(response: &raw::RenewResponse) -> Renewed {
+    let count = |outcome| count(&response.results, outcome) as u64;
+    Renewed {
+        seq: response.seq,
+        renewed: count(Outcome::Renewed),
+        not_found: count(Outcome::NotFound),
+        unconfirmed: count(Outcome::Unconfirmed),
+    }
+}

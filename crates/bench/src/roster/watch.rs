@@ -1,0 +1,223 @@
+//! Opens Roster's watch streams and reads their messages.
+
+use futures_util::StreamExt as _;
+use prost::{
+    Message as _,
+    bytes::Bytes,
+    encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field},
+};
+use roster_api::{
+    error::ApiError,
+    raw,
+    v1::{self, change::Reason, watch_request::Start, watch_response::Kind},
+};
+use roster_client::code_name;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use super::stubs::registry_client::RegistryClient;
+use crate::{
+    Failure,
+    backend::{ExpiryMessage, Responses, WatchKind, WatchMessage},
+    measure::{CallError, Mark},
+};
+
+/// The field numbers of the record in a change, and of the version, which contains the mark, in a record.
+const RECORD: u32 = 2;
+const VERSION: u32 = 7;
+
+/// Opens `count` watches of an empty service, and waits until each has started.
+pub(super) async fn open(
+    client: &mut RegistryClient<Channel>,
+    selector: v1::Selector,
+    count: usize,
+) -> Result<Responses<WatchMessage<Vec<Bytes>>>, CallError> {
+    let (requests, queue) = mpsc::channel(count);
+    for watch_id in (1..).take(count) {
+        let watch = v1::WatchRequest {
+            selector: Some(selector.clone()),
+            start: Some(Start::Snapshot(true)),
+            ..Default::default()
+        };
+        let watch = Some(watch);
+        let create = v1::WatchManyRequest {
+            request: Some(v1::watch_many_request::Request::Create(v1::CreateWatch {
+                watch_id,
+                watch,
+            })),
+        };
+        requests.try_send(create).expect("the queue has room for all watches");
+    }
+    let mut messages = client.watch_many(ReceiverStream::new(queue)).await?.into_inner();
+    let mut begun = 0;
+    while begun < count {
+        let Some(message) = messages.message().await? else {
+            return Err(CallError::new("ENDED", "the node ended the stream"));
+        };
+        match message.kind() {
+            Kind::Canceled => return Err(canceled(&message)),
+            Kind::Snapshot if message.changes.is_empty() => begun += 1,
+            Kind::Snapshot | Kind::Changes | Kind::Unspecified => {
+                return Err(CallError::new("FOREIGN", "another client writes to this run's service"));
+            }
+            Kind::Progress => {}
+        }
+    }
+    let messages = messages.map(move |message| {
+        // Keeps the request side of the stream open.
+        let _requests = &requests;
+        Ok(convert(message?))
+    });
+    Ok(messages.boxed())
+}
+
+/// Opens a watch from the current revision, and waits for its first message.
+pub(super) async fn open_expiry(
+    client: &mut RegistryClient<Channel>,
+    selector: v1::Selector,
+) -> Result<Responses<ExpiryMessage>, Failure> {
+    let request = v1::WatchRequest {
+        selector: Some(selector),
+        start: Some(Start::Now(true)),
+        ..Default::default()
+    };
+    let failed = |status| CallError::from(status).failure("watch");
+    let mut messages = client.watch(request).await.map_err(failed)?.into_inner();
+    let first = messages.message().await.map_err(failed)?;
+    if first.is_none_or(|message| !message.changes.is_empty()) {
+        return Err(Failure::Failed(
+            "instances expired before their last renewal: increase --ttl".into(),
+        ));
+    }
+    let messages = messages.map(|message| {
+        let WatchMessage {
+            watch_id,
+            kind,
+            changes,
+            more,
+        } = convert(message?);
+        let changes = changes.iter().map(|change| instance_number(change, &kind)).collect();
+        Ok(WatchMessage {
+            watch_id,
+            kind,
+            changes,
+            more,
+        })
+    });
+    Ok(messages.boxed())
+}
+
+fn convert(message: raw::WatchResponse) -> WatchMessage<Vec<Bytes>> {
+    let kind = match message.kind() {
+        Kind::Changes => WatchKind::Changes,
+        Kind::Snapshot => WatchKind::Snapshot,
+        Kind::Canceled => WatchKind::Canceled(canceled(&message)),
+        Kind::Progress | Kind::Unspecified => WatchKind::Progress,
+    };
+    WatchMessage {
+        watch_id: message.watch_id,
+        kind,
+        changes: message.changes,
+        more: message.more,
+    }
+}
+
+/// Returns the number of an instance that has expired or that is part of a snapshot.
+fn instance_number(change: &[u8], kind: &WatchKind) -> Option<usize> {
+    let change = v1::Change::decode(change).ok()?;
+    let key = match (kind, change.kind(), change.reason()) {
+        (WatchKind::Snapshot, ..) => change.instance?.key?,
+        (_, v1::change::Kind::Remove, Reason::Expired | Reason::Unspecified) => change.removed?,
+        _ => return None,
+    };
+    key.id.parse().ok()
+}
+
+/// Returns the mark of a record that one of the run's writers has put. A removal contains no record.
+pub(super) fn parse_mark(change: &[u8]) -> Option<Mark> {
+    Mark::read(field(field(change, RECORD)?, VERSION)?)
+}
+
+/// Returns a length-delimited field of an encoded message, without decoding the fields after it.
+fn field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
+    while !message.is_empty() {
+        let (tag, wire_type) = decode_key(&mut message).ok()?;
+        if wire_type == WireType::LengthDelimited {
+            let length = decode_varint(&mut message).ok()?;
+            let (field, rest) = message.split_at_checked(usize::try_from(length).ok()?)?;
+            if tag == wanted {
+                return Some(field);
+            }
+            message = rest;
+        } else {
+            skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;
+        }
+    }
+    None
+}
+
+/// Returns the reason why a node has ended a watch.
+fn canceled(message: &raw::WatchResponse) -> CallError {
+    let status = message.status.clone().unwrap_or_default();
+    match ApiError::from_proto(&status) {
+        Some(detail) => CallError::new(detail.reason.name(), detail.message),
+        None => CallError::new(code_name(status.code.into()), status.message),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn deregistration_is_not_an_expiry() {
+        let number = |reason: Reason| {
+            let change = v1::Change {
+                kind: v1::change::Kind::Remove.into(),
+                removed: Some(v1::InstanceKey {
+                    id: "7".into(),
+                    ..Default::default()
+                }),
+                reason: reason.into(),
+                ..Default::default()
+            };
+            instance_number(&change.encode_to_vec(), &WatchKind::Changes)
+        };
+        assert_eq!(number(Reason::Expired), Some(7));
+        assert_eq!(number(Reason::Deregistered), None);
+    }
+
+    #[test]
+    fn mark_is_only_read_from_puts() {
+        let mark = Mark {
+            writer: 3,
+            number: 41,
+            sent_us: 1_234,
+        };
+        let put = |version: String| v1::Change {
+            kind: v1::change::Kind::Put.into(),
+            instance: Some(v1::Instance {
+                key: Some(v1::InstanceKey::default()),
+                weight: Some(1_000_000),
+                version,
+                tags: vec!["behind".into()],
+                ..Default::default()
+            }),
+            revision: 9,
+            ..Default::default()
+        };
+        assert_eq!(parse_mark(&put(mark.text()).encode_to_vec()), Some(mark));
+        assert_eq!(parse_mark(&put("1.2.3".into()).encode_to_vec()), None);
+        assert_eq!(parse_mark(&put(String::new()).encode_to_vec()), None);
+        let removal = v1::Change {
+            kind: v1::change::Kind::Remove.into(),
+            removed: Some(v1::InstanceKey::default()),
+            ..Default::default()
+        };
+        assert_eq!(parse_mark(&removal.encode_to_vec()), None);
+        let whole = put(mark.text()).encode_to_vec();
+        assert!((0..20).all(|length| parse_mark(&whole[..length]).is_none()));
+    }
+}

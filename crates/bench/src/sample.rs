@@ -1,0 +1,20 @@
+//! The record that benchmarks register. It is about as long as real ones.
+
+use roster_api::v1;
+
+/// Returns an instance with this key and some of the fields that real instances have.
+#[must_use]
+pub fn sample(key: v1::InstanceKey) -> v1::Instance {
+    v1::Instance {
+        key: Some(key),
+        address: "10.1.2.3".into(),
+        ports: vec![v1::Port {
+            name: "http".into(),
+            number: 8_080,
+            ..Default::default()
+        }],
+        zone: "z1".into(),
+        version: "1.2.3".into(),
+        ..Default::default()
+    }
+}

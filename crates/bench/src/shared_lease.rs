@@ -1,0 +1,112 @@
+//! Clients that register instances under shared leases. Each has a lease, and grants a new one when it is full.
+
+use std::time::Duration;
+
+use roster_api::limits::INSTANCES_PER_LEASE_MAX;
+
+use crate::{
+    backend::{Backend, Connection, Lease},
+    measure::{CallError, Caller, Schedule},
+    options::LoadArgs,
+    run::{Bench, OwnedLeases},
+};
+
+/// The current shared lease of one client.
+#[derive(Debug)]
+pub(crate) struct SharedLease {
+    ttl: Duration,
+    owned: OwnedLeases,
+    lease_id: i64,
+    /// The number of instances that the lease can still take, or 0 if there is no lease yet.
+    capacity: u64,
+}
+
+impl SharedLease {
+    /// Creates the handle without a lease. The first call of [`Self::ensure_capacity`] grants one.
+    pub(crate) fn new(ttl: Duration, owned: OwnedLeases) -> Self {
+        Self {
+            ttl,
+            owned,
+            lease_id: 0,
+            capacity: 0,
+        }
+    }
+
+    /// Returns the lease for the next instances.
+    pub(crate) fn lease_id(&self) -> i64 {
+        self.lease_id
+    }
+
+    /// Grants a new lease if the current one can't take `wanted` more instances.
+    pub(crate) async fn ensure_capacity(
+        &mut self,
+        connection: &mut impl Connection,
+        wanted: u64,
+    ) -> Result<(), CallError> {
+        if self.capacity < wanted {
+            self.lease_id = connection.grant(self.ttl).await?;
+            self.capacity = INSTANCES_PER_LEASE_MAX;
+            self.owned.add(self.lease_id);
+        }
+        Ok(())
+    }
+
+    /// Records that `taken` instances were sent with the lease.
+    pub(crate) fn use_capacity(&mut self, taken: u64) {
+        self.capacity = self.capacity.saturating_sub(taken);
+    }
+
+    /// Abandons the lease after an error, which it may have caused. The next instances get a new one.
+    pub(crate) fn abandon(&mut self) {
+        self.capacity = 0;
+    }
+}
+
+/// Returns clients that register new instances, each with its own service and shared lease.
+pub(crate) fn clients<B: Backend>(
+    bench: &Bench<'_, B>,
+    load: &LoadArgs,
+    batch: Option<u64>,
+) -> Vec<SharedLeaseClient<B::Connection>> {
+    (0..load.clients)
+        .map(|number| SharedLeaseClient {
+            connection: bench.target.connection(number),
+            lease: SharedLease::new(load.span.lease_ttl(), bench.owned.clone()),
+            service: bench.service(number),
+            batch,
+            next_id: 1,
+        })
+        .collect()
+}
+
+/// A client that registers new instances under its shared lease.
+pub(crate) struct SharedLeaseClient<C> {
+    connection: C,
+    lease: SharedLease,
+    service: String,
+    /// The number of instances per call, if the client sends batches.
+    batch: Option<u64>,
+    next_id: u64,
+}
+
+impl<C: Connection> Caller for SharedLeaseClient<C> {
+    async fn prepare(&mut self, _: &Schedule) -> Result<(), CallError> {
+        self.lease
+            .ensure_capacity(&mut self.connection, self.batch.unwrap_or(1))
+            .await
+    }
+
+    async fn call(&mut self) -> Result<u64, CallError> {
+        let (id, count, lease_id) = (self.next_id, self.batch.unwrap_or(1), self.lease.lease_id());
+        self.next_id += count;
+        self.lease.use_capacity(count);
+        let connection = &mut self.connection;
+        let result = if self.batch.is_some() {
+            connection.register_batch(&self.service, id..id + count, lease_id).await
+        } else {
+            let registration = connection.registration(&self.service, id.to_string(), None, Lease::Shared(lease_id));
+            connection.register(registration).await.map(drop)
+        };
+        result.map(|()| 1).inspect_err(|_| self.lease.abandon())
+    }
+}

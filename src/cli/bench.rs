@@ -1,0 +1,72 @@
+//! `roster bench`: runs a workload of `roster-bench` with the client, the output and the signals of the command line.
+
+use futures_util::{StreamExt as _, stream};
+use roster_bench::{Console, Roster, Workload, measure::Report};
+
+use super::{failure::Failure, interrupt::Interrupts, output::Output, session::Session, table::Table};
+
+pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(), Failure> {
+    let backend = Roster {
+        client: session.client.clone(),
+        namespace: session.namespace(),
+    };
+    let interrupts = stream::unfold(Interrupts::listen()?, |mut interrupts| async {
+        interrupts.next().await;
+        Some(((), interrupts))
+    });
+    let mut console = Printer {
+        output: &mut session.output,
+        printed: Ok(()),
+    };
+    let session = roster_bench::Session {
+        backend,
+        timeout: session.timeout,
+        console: &mut console,
+        interrupts: interrupts.boxed(),
+    };
+    let result = workload.run(session).await;
+    console.printed?;
+    result.map_err(|failure| match failure {
+        roster_bench::Failure::Usage(text) => Failure::Usage(text),
+        roster_bench::Failure::Call(error) => Failure::Call(error),
+        roster_bench::Failure::Unavailable(text) => Failure::Unavailable(text),
+        roster_bench::Failure::Failed(text) => Failure::Failed(text),
+    })
+}
+
+struct Printer<'a> {
+    output: &'a mut Output,
+    /// The result of printing the report. An error is returned after the run has cleaned up.
+    printed: Result<(), Failure>,
+}
+
+impl Console for Printer<'_> {
+    fn note(&mut self, text: &str) {
+        self.output.note(text);
+    }
+
+    fn progress(&mut self, text: &str, forced: bool) {
+        self.output.progress(text, forced);
+    }
+
+    fn end_progress(&mut self) {
+        self.output.end_progress();
+    }
+
+    fn report(&mut self, report: &Report) {
+        self.printed = print(report, self.output);
+    }
+}
+
+fn print(report: &Report, output: &mut Output) -> Result<(), Failure> {
+    if output.is_json() {
+        output.line(&report.object().to_string())?;
+    } else {
+        let mut table = Table::new(Report::HEADINGS);
+        report.rows().into_iter().for_each(|row| table.row(row));
+        output.table(&table)?;
+        report.lines().iter().try_for_each(|line| output.line(line))?;
+        report.notes().iter().for_each(|note| output.note(note));
+    }
+    output.flush()
+}
