@@ -10,7 +10,21 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use gungraun::{library_benchmark, library_benchmark_group, main};
 use prost::Message as _;
-use roster::{cli::bench::sample, model::{LeaseId, LeaseTime, LogIndex, Selector}, registry::{Applied, Registry}, watch::{Hub, HubLimits, Start, Watch}, wire::{deltas, instance::encoded, raw, request::{self, Write, WriteRequest}, time::duration_to_proto, v1::{self, register_request::Hold}, log::{Proposal, entry_from_proto}, decode_known}};
+use roster::{
+    model::{LeaseId, LeaseTime, LogIndex, Selector},
+    registry::{Applied, Registry},
+    watch::{Hub, HubLimits, Start, Watch},
+    wire::{
+        decode_known, deltas,
+        instance::encoded,
+        log::{Proposal, entry_from_proto},
+        raw,
+        request::{self, Write, WriteRequest},
+        time::duration_to_proto,
+        v1::{self, register_request::Hold},
+    },
+};
+use roster_bench::sample;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -45,7 +59,9 @@ fn register_bytes(number: usize) -> Vec<u8> {
 
 fn decode_register(bytes: &[u8]) -> Write {
     let request = v1::RegisterRequest::decode(bytes).expect("it was encoded by `register_bytes`");
-    let register = Write::new(WriteRequest::Register(request), || unreachable!("the instance has an id"));
+    let register = Write::new(WriteRequest::Register(request), || {
+        unreachable!("the instance has an id")
+    });
     register.expect("the request is valid")
 }
 
@@ -70,7 +86,11 @@ fn filled(instances: usize) -> Registry {
 /// Passes an entry through the log: encodes it like the leader, decodes it like a follower, and applies it.
 fn through_the_log(registry: &mut Registry, proposal: Proposal) -> Applied {
     let bytes = Bytes::from(proposal.message.encode_to_vec());
-    registry.apply(&decode_known(bytes).and_then(entry_from_proto).expect("the entry is valid"))
+    registry.apply(
+        &decode_known(bytes)
+            .and_then(entry_from_proto)
+            .expect("the entry is valid"),
+    )
 }
 
 fn to_register(instances: usize) -> (Registry, Vec<u8>) {

@@ -120,14 +120,14 @@ mod tests {
             to: begin,
         };
         let counts = |spans: &[Span]| {
-            let (during, besides) = samples.apart(Kind::Write, spans);
+            let (during, besides) = samples.split_by_overlap(Kind::Write, spans);
             (during.len(), besides.len())
         };
         assert_eq!(counts(&[before, all]), (1, 0));
         assert_eq!(counts(&[before]), (0, 1));
-        assert_eq!(samples.apart(Kind::List, &[all]).0.len(), 0);
+        assert_eq!(samples.split_by_overlap(Kind::List, &[all]).0.len(), 0);
         samples.add(Kind::Watch, begin - Duration::from_secs(2));
-        let times = samples.apart(Kind::Watch, &[]).1;
+        let times = samples.split_by_overlap(Kind::Watch, &[]).1;
         assert!(times.value_at_quantile(0.99) >= 2_000_000, "{times:?}");
         assert_eq!((samples.count(Kind::Write), samples.count(Kind::List)), (1, 0));
         samples.add(Kind::Watch, begin - Duration::from_secs(4));
