@@ -2,32 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
+pub(super) use roster_bench::durations::{exact, json};
+
 use crate::wire::time::duration_from_proto;
 
-/// Formats a duration. Below a minute, it is exact to the millisecond (`1.5s`); above, it has the two largest units
-/// (`1m30s`, `2h5m`, `3d`).
-pub(super) fn exact(duration: Duration) -> String {
-    let ms = duration.as_millis();
-    let seconds = duration.as_secs();
-    match seconds {
-        0 => format!("{ms}ms"),
-        1..60 => {
-            let text = format!("{seconds}.{:03}", duration.subsec_millis());
-            format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
-        }
-        60..3_600 => two(seconds / 60, "m", seconds % 60, "s"),
-        3_600..86_400 => two(seconds / 3_600, "h", seconds % 3_600 / 60, "m"),
-        _ => two(seconds / 86_400, "d", seconds % 86_400 / 3_600, "h"),
-    }
-}
 
-fn two(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
-    if small == 0 {
-        format!("{large}{large_unit}")
-    } else {
-        format!("{large}{large_unit}{small}{small_unit}")
-    }
-}
 
 /// Formats an age like [`exact`], but in whole seconds unless it is less than one.
 pub(super) fn age(duration: Duration) -> String {
@@ -38,11 +17,6 @@ pub(super) fn age(duration: Duration) -> String {
     }
 }
 
-/// Formats a duration as in the API's JSON.
-pub(super) fn json(duration: Duration) -> String {
-    let text = format!("{}.{:09}", duration.as_secs(), duration.subsec_nanos());
-    format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
-}
 
 /// Formats a duration from a response, or returns `-` if there is none.
 pub(super) fn or_dash(duration: Option<&prost_types::Duration>) -> String {

@@ -1,10 +1,11 @@
-//! Parses and formats durations like the rest of the `roster` command line.
+//! Parses and formats durations for the workloads and the rest of the `roster` command line.
 
 use std::time::Duration;
 
 /// Formats a duration. Below a minute, it is exact to the millisecond (`1.5s`); above, it has the two largest units
 /// (`1m30s`, `2h5m`, `3d`).
-pub(crate) fn exact(duration: Duration) -> String {
+#[must_use]
+pub fn exact(duration: Duration) -> String {
     let ms = duration.as_millis();
     let seconds = duration.as_secs();
     match seconds {
@@ -28,7 +29,8 @@ fn two(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
 }
 
 /// Formats a duration as in the API's JSON.
-pub(crate) fn json(duration: Duration) -> String {
+#[must_use]
+pub fn json(duration: Duration) -> String {
     let text = format!("{}.{:09}", duration.as_secs(), duration.subsec_nanos());
     format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
 }

@@ -17,7 +17,7 @@ pub mod backend;
 mod batch_register;
 mod clients;
 mod closed_loop;
-mod durations;
+pub mod durations;
 mod expiry;
 mod failover;
 mod failure;
