@@ -6,8 +6,6 @@ pub(super) use roster_bench::durations::{exact, json};
 
 use crate::wire::time::duration_from_proto;
 
-
-
 /// Formats an age like [`exact`], but in whole seconds unless it is less than one.
 pub(super) fn age(duration: Duration) -> String {
     if duration.as_secs() == 0 {
@@ -16,7 +14,6 @@ pub(super) fn age(duration: Duration) -> String {
         exact(Duration::from_secs(duration.as_secs()))
     }
 }
-
 
 /// Formats a duration from a response, or returns `-` if there is none.
 pub(super) fn or_dash(duration: Option<&prost_types::Duration>) -> String {

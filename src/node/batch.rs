@@ -2,7 +2,7 @@
 //!
 //! Calls wait in a [`Queue`]. A batch is due when enough of them are waiting, or when the first one has waited for the
 //! batching window. The queue has one such [`Threshold`] for each number of batches in flight. While none is in flight,
-//! it expects only as many calls as there were when the last batch ended, so a lone caller never waits.
+//! it expects only as many calls as there were when the last batch ended, so a single caller isn't delayed.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
 //! give it a [`Batcher`]. ADR 11 has the reasons.
@@ -127,7 +127,8 @@ pub(super) struct Queue<C> {
 }
 
 impl<C: Call> Queue<C> {
-    /// Creates a queue. `thresholds[n]` applies while `n` batches are in flight, so their number limits those.
+    /// Creates a queue for `capacity` calls, and as many that it hasn't received yet. `thresholds[n]` applies while `n`
+    /// batches are in flight, so the number of thresholds limits the batches.
     pub(super) fn new(capacity: usize, thresholds: &'static [Threshold]) -> (Self, Sender<C>) {
         let (sender, incoming) = mpsc::channel(capacity);
         let queue = Self {

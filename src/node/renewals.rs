@@ -92,7 +92,11 @@ impl RenewalMerger {
             .sum::<usize>()
             .saturating_sub(UNCONFIRMED_MAX);
         self.queue.remove(|client| {
-            (excess > 0 && client.reply.is_closed()).then(|| excess = excess.saturating_sub(client.size()))
+            if excess == 0 || !client.reply.is_closed() {
+                return None;
+            }
+            excess = excess.saturating_sub(client.size());
+            Some(())
         });
     }
 }

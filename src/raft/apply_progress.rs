@@ -179,7 +179,9 @@ impl ApplyProgress {
 
     /// Records the registry's next deadline and the size of its remembered requests.
     pub(super) fn observe(&self, registry: &mut Registry) {
-        let remembered_bytes = registry.state().remembered_bytes();
+        let mut growth = lock(&self.growth);
+        growth.remembered_bytes = registry.state().remembered_bytes();
+        let remembered_bytes = growth.remembered_bytes.max(growth.last_snapshot.remembered_bytes);
         // Lease time only advances while there is a deadline, and requests are forgotten by lease time.
         let forgotten_at = registry
             .state()
@@ -188,8 +190,6 @@ impl ApplyProgress {
         let deadline = registry.next_deadline().or(forgotten_at);
         self.next_deadline
             .store(deadline.map_or(NO_DEADLINE, |deadline| deadline.0), Ordering::Relaxed);
-        let mut growth = lock(&self.growth);
-        growth.remembered_bytes = remembered_bytes;
         self.notify_if_due(&growth);
     }
 
@@ -365,24 +365,27 @@ mod tests {
             id: Some(RequestId(number.to_le_bytes())),
             ..Command::RevokeLease { lease_id: LeaseId(1) }.into()
         };
-        registry.apply(&Entry {
-            requests: (0..100_000).map(request).collect(),
-            ..Entry::default()
-        });
-        progress.observe(&mut registry);
+        let mut apply = |seconds: u64, numbers: std::ops::Range<u128>| {
+            let stamp = LeaseTime(0).after(Duration::from_secs(seconds));
+            registry.apply(&Entry {
+                stamp,
+                requests: numbers.map(request).collect(),
+                ..Entry::default()
+            });
+            progress.observe(&mut registry);
+        };
+        apply(0, 0..50_000);
+        apply(30, 50_000..100_000);
         progress.set_low_space(true);
         progress.snapshot_begun(0);
-        progress.snapshot_built(registry.state().remembered_bytes());
+        progress.snapshot_built(6 << 20);
+        apply(70, 0..0);
         assert!(progress.snapshot_due().now_or_never().is_none());
-
-        let deadline = progress
-            .next_deadline()
-            .expect("lease time must advance without leases");
-        registry.apply(&Entry {
-            stamp: deadline.after(Duration::from_millis(1)),
-            ..Entry::default()
-        });
-        progress.observe(&mut registry);
+        assert!(
+            progress.next_deadline().is_some(),
+            "lease time must advance without leases"
+        );
+        apply(100, 0..0);
         assert!(progress.snapshot_due().now_or_never().is_some());
         assert_eq!(progress.next_deadline(), None);
     }
