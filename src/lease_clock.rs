@@ -1,11 +1,14 @@
-//! The leader's lease clock, which provides the stamps of log entries, and the schedule of bare stamps.
+//! The leader's lease clock, which advances the replicated lease time.
+//!
+//! Each log entry carries a reading of this clock, its *stamp*. A *bare stamp* is an entry without renewals or
+//! commands, proposed only to advance lease time. A *step* adds the time elapsed since the previous step to the clock.
 //!
 //! Lease time never goes back, and never runs faster than the leader's monotonic clock. One step advances it by at most
 //! [`LeaseClock::CAP`]. Time that passes more than `CAP` after the last quorum acknowledgement doesn't count. This
 //! module never reads a clock: the caller passes `now`.
 //!
-//! Time that a step doesn't credit is never made up for, so leases live that much longer. Otherwise, the clock could
-//! stand still while a renewal is stamped, jump forward later, and end the renewed lease early.
+//! Time that a step doesn't count is never added later, so leases live that much longer. Otherwise, the clock could
+//! stand still while a renewal is stamped, jump forward later, and expire the renewed lease early.
 
 use std::time::Duration;
 
@@ -22,7 +25,7 @@ pub struct LeaseClock {
 }
 
 impl LeaseClock {
-    /// The maximum time that one step credits, and the maximum time that is credited after the last quorum
+    /// The maximum advance per step, and the time for which the clock keeps running after the last quorum
     /// acknowledgement.
     pub const CAP: Duration = Duration::from_millis(500);
     /// The interval at which the owner must call [`LeaseClock::step`].
@@ -40,10 +43,9 @@ impl LeaseClock {
         }
     }
 
-    /// Advances the clock and returns its reading, which is the stamp of an entry that is closed now.
+    /// Advances the clock and returns its reading, to be used as the stamp of the next entry.
     ///
-    /// Call this after collecting the entry's last renewal and command. A stamp that is older than what it covers ends
-    /// leases early.
+    /// Call this after collecting the entry's last renewal and command. An earlier stamp would expire leases early.
     pub fn step(&mut self, now: MonotonicTime, last_quorum_ack: MonotonicTime) -> LeaseTime {
         let countable = now.min(last_quorum_ack.saturating_add(Self::CAP));
         let credit = countable.saturating_sub(self.last).min(Self::CAP);
@@ -86,11 +88,12 @@ impl BareStampSchedule {
     }
 
     /// Returns whether a bare stamp should be proposed now. `next_deadline` is the earliest deadline in the state
-    /// machine, `reading` is the clock's, and `in_flight` means that a proposed stamp hasn't been applied yet.
+    /// machine, `reading` is the lease clock's reading, and `in_flight` means that a proposed stamp hasn't been applied
+    /// yet.
     ///
-    /// While a lease is due, a stamp that ends it must be in flight. A stamp from before the deadline doesn't end the
-    /// lease, so another one follows immediately. Otherwise, a stamp every [`LeaseClock::BARE_STAMP_INTERVAL`] lets a new leader
-    /// continue from nearly the same lease time.
+    /// Once a deadline has passed, a stamp that expires the lease must be in flight. A stamp from before the deadline
+    /// doesn't suffice, so another follows immediately. Otherwise, a stamp every [`LeaseClock::BARE_STAMP_INTERVAL`]
+    /// lets a new leader continue from nearly the same lease time.
     #[must_use]
     pub fn is_due(
         &self,
@@ -170,7 +173,7 @@ mod tests {
     }
 
     proptest! {
-        /// The steps have any length, and the quorum's acknowledgements stop and resume.
+        /// Uses random step intervals and gaps in the quorum's acknowledgements.
         #[test]
         fn clock_is_monotonic_and_never_too_fast(
             steps in prop::collection::vec((0_u64..3_000, 0_u64..4_000), 1..200),

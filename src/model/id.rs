@@ -42,8 +42,8 @@ number! {
     LogIndex
 }
 number! {
-    /// A position in the registry's history. Each command that changes something increments it by one, and so does the
-    /// end of each lease. 0 = nothing has changed yet.
+    /// A position in the registry's history. Each command that changes something increments it by one, and so does each
+    /// lease expiry. A new registry is at revision 0.
     Revision
 }
 number! {
@@ -52,7 +52,7 @@ number! {
     LeaseId
 }
 number! {
-    /// A number that the owner of an instance increases with each new life of the instance. 0 = not fenced.
+    /// A number that the owner increases each time the instance restarts, to fence older processes. 0 means unset.
     Incarnation
 }
 
@@ -115,12 +115,12 @@ impl fmt::Display for ClusterId {
 
 /// Identifies a call across all of its attempts.
 ///
-/// It contains the first 16 bytes of a hash of the client's text, so every id takes the same memory.
+/// Holds the first 16 bytes of a hash of the client's `request_id`, so all ids have the same size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub [u8; 16]);
 
 impl RequestId {
-    /// Returns the id for a client's text.
+    /// Hashes a client's `request_id`.
     #[must_use]
     pub fn of(text: &str) -> Self {
         Self::hash(&[text.as_bytes()])

@@ -81,7 +81,7 @@ pub struct InstanceSpec {
     pub metadata: Metadata,
     /// The status that the owner reports.
     pub status: Status,
-    /// The number of the instance's current life.
+    /// The incarnation, which the owner increases each time the instance restarts.
     pub incarnation: Incarnation,
 }
 
@@ -90,7 +90,7 @@ pub struct InstanceSpec {
 pub struct Instance {
     /// The fields that the owner set.
     pub spec: InstanceSpec,
-    /// The lease that holds the instance, and its TTL. `None` = permanent.
+    /// The id and TTL of the instance's lease, or `None` if the instance is permanent.
     pub lease: Option<(LeaseId, Ttl)>,
     /// The revision that created the record.
     pub create_revision: Revision,
@@ -100,14 +100,14 @@ pub struct Instance {
     pub registered_at_ms: u64,
     /// The time of the last change, like `registered_at_ms`.
     pub updated_at_ms: u64,
-    /// The protobuf encoding of the change that put this record, which includes the record. `wire` creates it once, and
-    /// sends it to every reader and watcher. Comparisons ignore it.
+    /// The cached protobuf encoding of the put change that contains this record, shared by all readers and watchers.
+    /// `wire` fills the cache, and comparisons ignore it.
     pub encoded: OnceLock<Bytes>,
 }
 
 impl InstanceSpec {
     /// Returns the size of these fields in the API's encoding. Every field has a number below 16, so its tag takes one
-    /// byte. Empty texts are left out, but the weight is always written.
+    /// byte. Empty strings are left out, but the weight is always written.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         let Self {

@@ -6,8 +6,7 @@ use super::{InstanceId, Namespace, ServiceName};
 
 /// The key of an instance: namespace, service and id. Lists are sorted by key.
 ///
-/// Several maps contain each key, and every version of the registry copies some of their nodes. So cloning a key only
-/// increments a reference count.
+/// Keys are reference-counted, because several maps contain each key, and writes copy the tree nodes of those maps.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct InstanceKey(Arc<KeyParts>);
 

@@ -1,4 +1,4 @@
-//! Lease time, TTLs, and the ways to hold an instance.
+//! Lease time, TTLs, and the kinds of lease that an instance can have.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ impl Ttl {
 /// The lease, if any, that keeps an instance in the registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
-    /// A lease of its own, which starts and ends with the instance.
+    /// A lease that is created and removed together with the instance.
     Own {
         /// The lease's TTL.
         ttl: Ttl,
@@ -98,10 +98,10 @@ pub struct LeaseInfo {
     pub lease_id: LeaseId,
     /// The duration for which the lease lives without renewal.
     pub ttl: Ttl,
-    /// The remaining lease time. It is zero if the lease is due but hasn't ended yet.
+    /// The remaining lease time, or zero if the deadline has passed but the lease hasn't been removed yet.
     pub remaining: Duration,
     /// The number of instances that the lease holds.
     pub instances: u32,
-    /// True for the own lease of an instance, which ends with the instance.
+    /// True if the lease belongs to a single instance and is removed with it.
     pub own: bool,
 }

@@ -43,9 +43,9 @@ pub struct Member {
     pub node_id: NodeId,
     /// The node's name.
     pub name: NodeName,
-    /// The address at which other nodes reach it, as `host:port`.
+    /// The address for peer traffic, as `host:port`.
     pub peer_address: String,
-    /// The address at which clients reach it, as `host:port`.
+    /// The address for client traffic, as `host:port`.
     pub client_address: String,
     /// True for a voter, which counts for the quorum. A learner only receives the log.
     pub voter: bool,

@@ -169,7 +169,7 @@ mod tests {
     }
 
     proptest! {
-        /// After any steps, the metadata equals a `BTreeMap` that went through the same steps.
+        /// Compares against a `BTreeMap` under random operations.
         #[test]
         fn metadata_is_a_sorted_map(steps in collection::vec(step(), 0..20), asked in text()) {
             let (mut metadata, mut map) = (Metadata::new(), BTreeMap::new());

@@ -137,8 +137,8 @@ impl Ord for InstanceId {
 }
 
 impl Default for Namespace {
-    /// Returns the namespace `default`, which applies if a caller names none. All copies share one text, because most
-    /// keys contain it.
+    /// Returns the namespace `default`, which applies if a caller names none. All copies share one allocation, because
+    /// most keys contain it.
     fn default() -> Self {
         static DEFAULT: LazyLock<Namespace> = LazyLock::new(|| Namespace("default".into()));
         DEFAULT.clone()

@@ -50,14 +50,14 @@ pub enum MatchOp {
 pub struct Match {
     /// The field to check.
     pub field: MatchField,
-    /// The condition on its values.
+    /// The condition on the field's values.
     pub op: MatchOp,
 }
 
 /// The conditions that an instance must meet to be listed or watched.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Selector {
-    /// The namespace of the instance. `None` = any.
+    /// The namespace to select, or `None` for all namespaces.
     pub namespace: Option<Namespace>,
     /// The services to which the instance may belong.
     pub scope: Scope,

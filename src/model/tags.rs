@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt, slice, vec};
 
 use super::Text;
 
-/// A set of texts, in order.
+/// A sorted set of strings.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Tags(Box<[Text]>);
 
@@ -154,7 +154,7 @@ mod tests {
     }
 
     proptest! {
-        /// After any steps, the tags equal a `BTreeSet` that went through the same steps.
+        /// Compares against a `BTreeSet` under random operations.
         #[test]
         fn tags_are_a_sorted_set(steps in collection::vec(step(), 0..20), asked in tag()) {
             let (mut tags, mut set) = (Tags::new(), BTreeSet::new());

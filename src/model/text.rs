@@ -1,5 +1,5 @@
-//! The text type of records.
+//! The string type of records.
 
-/// A text that is never changed in place. Most texts have at most 15 bytes and are stored inline. Copies of a longer
-/// text share its memory, which matters because there are many records with several texts each.
+/// A compact string for record fields. Strings of up to 15 bytes, the common case, are stored inline. Clones of longer
+/// strings share one allocation.
 pub type Text = ecow::EcoString;

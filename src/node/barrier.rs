@@ -1,9 +1,9 @@
 //! The read barrier: waiting reads share one read index.
 //!
 //! A read index covers only the writes that were acknowledged before the index was *requested*. A read therefore joins
-//! the next request, never one that was sent before the read arrived. Once this node has applied the index, its own
-//! state can answer all reads of that round. The state is then at least as fresh as the time at which the request was
-//! sent. The age of stale responses is measured from that time.
+//! the next request (a *round*), never one that was sent before the read arrived. Once this node has applied the index,
+//! its own state can answer all reads of that round. The state is then at least as fresh as the time at which the
+//! request was sent. The age of stale responses is measured from that time.
 
 use std::{
     sync::{
@@ -39,12 +39,11 @@ const THRESHOLDS: &[Threshold] = &[
 ];
 /// The timeout of one request for a read index. The reads of a failed round join the next one.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval at which the node requests read indexes without any reads, so that its age stays known.
+/// The interval at which an idle node requests a read index, to bound the age of its state.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay before such a request after a failed round. A node isn't ready before its first successful one.
+/// The refresh delay after a failed round. It is short because a node isn't ready until a round succeeds.
 const REFRESH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The freshness of this node's state.
 #[derive(Debug, Default)]
 struct Freshness {
     /// The time at which the latest applied read index was requested, in nanoseconds. 0 if there is none yet.
@@ -61,7 +60,7 @@ pub(super) struct WaitingRead {
 
 impl Call for WaitingRead {}
 
-/// A handle to the [`Barrier`] task. It also knows the node's age.
+/// A handle to the [`Barrier`] task, which also reports the age of the node's state.
 pub(super) struct BarrierHandle {
     reads: Sender<WaitingRead>,
     forwarder: Forwarder,
@@ -138,7 +137,7 @@ impl Barrier {
         let latest = reads.iter().map(|read| read.deadline).max();
         let freshness = self.freshness.clone();
         let applied = move || {
-            // Rounds may end in another order than they began.
+            // Rounds may complete out of order.
             freshness.as_of.fetch_max(nanos(sent).max(1), Ordering::AcqRel);
             freshness.behind.store(false, Ordering::Relaxed);
             answer(reads, &Ok(()));
@@ -177,7 +176,7 @@ impl Batcher for Barrier {
         }
         self.refresh_at = now + REFRESH_INTERVAL;
         let reads = self.queue.take(usize::MAX, Call::size);
-        // Read the clock before the request is sent, so that the age that is measured from here can only be too large.
+        // Read the clock before sending the request, so that the age is never underestimated.
         let sent = self.clock.now();
         let forwarder = self.forwarder.clone();
         Next::Batch(Box::pin(async move {

@@ -29,7 +29,7 @@ pub(super) trait Batcher {
     /// The calls of a batch and its result.
     type Finished;
 
-    /// Waits for new calls. It must be safe to cancel.
+    /// Waits for new calls. Must be cancel-safe.
     async fn receive(&mut self);
 
     /// Starts a batch if one is due.
@@ -120,7 +120,7 @@ pub(super) struct Queue<C> {
     waiting: VecDeque<(Instant, C)>,
     /// The total size of `waiting`.
     size: usize,
-    /// The size of the last batch, plus that of the calls that were waiting when it ended.
+    /// The size of the last batch, plus the size of the calls that were waiting when it completed.
     expected: usize,
     last_finished: Instant,
     paused_until: Option<Instant>,
@@ -182,8 +182,8 @@ impl<C: Call> Queue<C> {
         let &Threshold { size, window_ms } = self.thresholds.get(in_flight)?;
         let (enough, since) = match in_flight {
             0 if arrived > self.last_finished + QUIET_AFTER => (0, arrived),
-            // Calls that waited for a batch also wait for its callers. Otherwise, two halves of the callers would
-            // alternate forever, each with its own batches.
+            // Give the last batch's callers time to call again. Otherwise, the callers would split into two groups
+            // that alternate forever, halving the batch size.
             0 => (size.min(self.expected), arrived.max(self.last_finished)),
             _ => (size, arrived),
         };
@@ -209,7 +209,7 @@ impl<C: Call> Queue<C> {
         calls
     }
 
-    /// Removes the calls for which `reason` returns something, and returns them with it.
+    /// Removes the calls for which `reason` returns `Some`, and returns each call with its reason.
     pub(super) fn remove<R>(&mut self, mut reason: impl FnMut(&C) -> Option<R>) -> Vec<(C, R)> {
         // This runs often, and rarely finds anything.
         let found = self
@@ -230,7 +230,7 @@ impl<C: Call> Queue<C> {
         removed
     }
 
-    /// Records that a batch has ended. `size` is that of its calls from this queue.
+    /// Records that a batch has completed. `size` is the total size of the calls that it took from this queue.
     pub(super) fn finished(&mut self, size: usize) {
         if size > 0 {
             self.expected = size + self.size;
@@ -248,7 +248,7 @@ impl<C: Call> Queue<C> {
         self.paused_until = Some(now + RETRY_AFTER);
     }
 
-    /// Ends the pause after a failed batch.
+    /// Cancels the backoff after a failed batch.
     pub(super) fn resume(&mut self) {
         self.paused_until = None;
     }
@@ -274,7 +274,7 @@ mod tests {
     struct Harness(Queue<u32>, Sender<u32>);
 
     impl Harness {
-        /// Returns a queue whose last batch has just ended.
+        /// Returns a queue whose last batch has just completed.
         fn after_batch_of(size: usize) -> Self {
             let (mut queue, sender) = Queue::new(10, THRESHOLDS);
             queue.finished(size);

@@ -29,10 +29,10 @@ use crate::{
 
 /// The interval at which other nodes are asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval at which the log names the nodes that are still missing.
+/// The interval between log messages about nodes that haven't responded yet.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The reason why a node can't join its cluster. It ends the process.
+/// A fatal error that prevents a node from joining its cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
     /// The peers have a running cluster, and this node has no data from it.
@@ -47,7 +47,7 @@ pub enum BootstrapError {
         /// The cluster of the peer.
         cluster_id: String,
     },
-    /// A peer belongs to another cluster than this node.
+    /// A peer belongs to a different cluster.
     #[error(
         "{peer} at {address} belongs to cluster {theirs}, but this node's data directory belongs to cluster {ours}: \
          check the addresses and data directories of both nodes"
@@ -62,7 +62,7 @@ pub enum BootstrapError {
         /// This node's cluster.
         ours: ClusterId,
     },
-    /// The node at an address has another name than `--initial-cluster` says.
+    /// The name of the node at an address doesn't match `--initial-cluster`.
     #[error(
         "the node at {address} is named {said:?}, but --initial-cluster lists it as {listed}: check the names and \
          addresses"
@@ -88,7 +88,7 @@ pub enum BootstrapError {
         /// The node id that it has stored.
         before: NodeId,
     },
-    /// The nodes of the initial cluster can't be its members.
+    /// The initial member list is invalid.
     #[error("can't form a cluster with the nodes of --initial-cluster: {0}")]
     Members(#[from] FieldErrors),
     /// The node's identity could not be stored.
@@ -96,8 +96,7 @@ pub enum BootstrapError {
     StoreIdentity(String),
 }
 
-/// The cluster identity of a node, before and after it has joined a cluster. The peer port answers Hello and Found from
-/// it.
+/// A node's cluster identity and bootstrap progress, as needed by the Hello and Bootstrap RPCs.
 #[derive(Debug)]
 pub struct BootstrapState {
     name: NodeName,
@@ -119,8 +118,8 @@ pub struct ClusterIdentity {
 }
 
 impl BootstrapState {
-    /// Creates the identity of a node that belongs to `identity`, or to no cluster yet. `bootstrapped` says whether its log has
-    /// started.
+    /// Creates the state. `identity` is `None` if the node has no cluster yet. `bootstrapped` is true if the node's log
+    /// is initialized.
     #[must_use]
     pub fn new(
         name: NodeName,
@@ -213,8 +212,8 @@ impl BootstrapState {
 /// The names and peer addresses of the nodes in `--initial-cluster`, in the order of the list.
 pub type InitialCluster = Vec<(NodeName, String)>;
 
-/// Creates the cluster if this node is listed first, and otherwise waits until it receives its identity from the node
-/// that does. `store` makes an identity durable.
+/// Creates the cluster if this node is listed first. Otherwise, waits for the first node to send the cluster
+/// identity. `store` must persist the identity.
 ///
 /// # Errors
 /// See [`BootstrapError`]. An operator has to resolve all of them.
@@ -379,7 +378,7 @@ pub async fn check_members(
 pub async fn announce_to_members(name: NodeName, members: Vec<Member>, peers: Arc<Peers>) {
     let others = members.iter().filter(|member| member.name != name);
     let greetings = others.map(async |member| {
-        // The connections may not know the addresses yet.
+        // `peers` may not know the address yet.
         peers.set_address(member.node_id, &member.peer_address);
         if let Err(error) = peers.greet(member.node_id).await {
             // An unreachable member can't be the leader.

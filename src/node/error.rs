@@ -71,7 +71,7 @@ pub enum NodeError {
         /// The registry's current revision.
         present: Revision,
     },
-    /// The version that a page token names is no longer pinned.
+    /// The state that a page token names is no longer pinned.
     #[error("the page token has expired; restart the list without one")]
     PageExpired,
     /// The node has reached its limit of watches.
@@ -89,7 +89,7 @@ fn describe(age: Option<Duration>) -> String {
     age.map_or_else(|| "of unknown age".to_owned(), |age| format!("up to {age:?} old"))
 }
 
-/// The reason why the leader has no result for one attempt of a call.
+/// The reason why one attempt of a call to the leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// Not applied: this node doesn't lead, or not in the requested term.

@@ -1,8 +1,7 @@
 //! Raises the cluster's format once all members support a newer one (see [`FORMAT`](crate::wire::FORMAT)).
 //!
-//! The leader asks all members, learners included, until it can use the newest format that it supports itself. It
-//! raises the format when all of them have supported the newer one for a while. Until then, any member can go back to
-//! its old version.
+//! The leader polls all members, learners included, until its own newest format is in use. It raises the format once
+//! all members have supported a newer one for the configured delay. Until then, any member can be downgraded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,11 +37,11 @@ pub(super) struct FormatUpgrade {
     pub(super) delay: Duration,
 }
 
-/// The newest format that all members have supported, and the time since which they have.
+/// The newest format that all members support, and the time at which that was first observed.
 type Supported = Option<(u32, Instant)>;
 
 impl FormatUpgrade {
-    /// Runs until `stop`, or until the newest format of this version is in use.
+    /// Runs until `stop` is cancelled or this binary's newest format is in use.
     pub(super) async fn run(self, stop: CancellationToken) {
         let mut supported = None;
         while self.in_use() < self.raft.newest_format() {

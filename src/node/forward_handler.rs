@@ -77,14 +77,13 @@ impl Node {
         }
     }
 
-    /// Returns the deadline of a forwarded request on this node's clock. It is capped at the duration of the longest
-    /// call.
+    /// Returns the deadline of a forwarded request on this node's clock, at most `CALL_TIMEOUT` from now.
     fn propose_by(&self, nanos: u64) -> Duration {
         Duration::from_nanos(nanos).min(self.0.clock.now() + CALL_TIMEOUT)
     }
 }
 
-/// Logs a forwarded call that can't be decoded, which only a bug in one of the two versions can cause. `Overloaded`
+/// Logs a forwarded call that can't be decoded, which only a bug on one of the two nodes can cause. `Overloaded`
 /// tells the other node that nothing was applied, and keeps it from trying again.
 fn undecodable(from: NodeId, error: &impl Display) -> Failure {
     tracing::error!(node = %from, %error, "cannot decode forwarded call");

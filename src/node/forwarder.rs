@@ -35,11 +35,11 @@ use crate::{
 pub(super) const UNAVAILABLE_AFTER: Duration = Duration::from_millis(2_500);
 /// The maximum duration of a call that needs a quorum, whatever its deadline.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before a retry. It ends early if the leadership changes.
+/// The delay before a retry. A leadership change cuts it short.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
 /// The time without a quorum acknowledgement after which a leader counts as having lost its quorum.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(1);
-/// The additional time for the response to a forwarded call, beyond its deadline for being proposed.
+/// The time to wait for the response to a forwarded call after its proposal deadline.
 const FORWARD_GRACE: Duration = Duration::from_millis(500);
 
 /// Sends calls that only the leader can serve to the leader.
@@ -90,7 +90,6 @@ impl Forwarder {
         }
     }
 
-    /// Returns the leader's id, if a leader is known.
     pub(super) fn leader_id(&self) -> Option<NodeId> {
         self.leadership.borrow().leader
     }
@@ -185,7 +184,7 @@ impl Forwarder {
         }
     }
 
-    /// Makes one attempt. The first one at this node's own proposer takes `write`; later ones decode it again.
+    /// Makes one attempt. The first local attempt consumes `write`; later ones decode `encoded`.
     async fn write_once(
         &self,
         write: &mut Option<Write>,

@@ -1,8 +1,8 @@
 //! Deadlines on the leader's clock.
 //!
-//! A follower can't send the time that a caller has left: a request that is delayed on the way would still seem to have
-//! all of it. So it sends a reading of the leader's clock instead. It knows one from the leader's last response. That
-//! reading was taken before the response arrived, so the deadline can be too early but never too late.
+//! A follower can't forward a relative timeout, because time spent in transit wouldn't count. It sends a deadline on
+//! the leader's clock instead, computed from the clock reading in the leader's last response. That reading was taken
+//! before the response arrived, so the deadline can be too early but never too late.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -42,7 +42,7 @@ impl LeaderClock {
     pub(super) fn convert(&self, leader: NodeId, term: Term, deadline: Duration) -> Option<Duration> {
         let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let last = last.filter(|last| (last.leader, last.term) == (leader, term))?;
-        // A deadline before the response is over.
+        // A deadline before `arrived_at` maps to the reading itself, which is already in the leader's past.
         Some(last.leader_clock + deadline.saturating_sub(last.arrived_at))
     }
 }

@@ -1,8 +1,8 @@
 //! A member of the cluster, and the API that the service layer calls.
 //!
-//! `forwarder` sends each call to the leader, whichever node that is. There, the `proposer` batches the waiting writes into
-//! log entries. Each node merges the renewals of its clients, runs the read barrier, and pins versions of the registry
-//! for unfinished lists.
+//! `forwarder` sends each call to the current leader, whose `proposer` batches the waiting writes into log entries.
+//! Each node merges the renewals of its clients, runs the read barrier, and pins the registry's state for paginated
+//! lists.
 //!
 //! The error of a failed write tells whether the write may have taken effect. A linearizable read reflects every write
 //! that was acknowledged before it. No call waits longer than its caller's deadline.
@@ -54,7 +54,7 @@ use crate::{
 
 /// The maximum time until a renewal is either confirmed or reported as unconfirmed.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The same maximum for a lease that this node doesn't know. The lease may be missing, or another node may just have
+/// The renewal timeout for a lease that this node doesn't know. The lease may be missing, or another node may just have
 /// granted it, perhaps with the shortest TTL.
 const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum time that a shutdown waits for a leadership transfer, and then for calls in flight.
@@ -104,15 +104,15 @@ struct Inner {
     tasks: TaskTracker,
 }
 
-/// A consistent version of the registry, and its age.
+/// A point-in-time view of the registry, and its age.
 #[derive(Clone, Debug)]
 pub struct Read {
-    /// The version.
+    /// The registry's state.
     pub state: State,
-    /// Whether the version may lack acknowledged writes. If false, it reflects all writes that were acknowledged before
+    /// Whether the state may lack acknowledged writes. If false, it reflects all writes that were acknowledged before
     /// the read.
     pub stale: bool,
-    /// For stale reads, an upper bound of the version's age. `None` if the age is unknown.
+    /// For stale reads, an upper bound of the state's age. `None` if the age is unknown.
     pub age: Option<Duration>,
 }
 
@@ -227,7 +227,7 @@ impl Node {
             .min(RENEWAL_TIMEOUT)
     }
 
-    /// Returns a consistent version of the registry that is as fresh as `options` require.
+    /// Returns a point-in-time view of the registry that is as fresh as `options` require.
     ///
     /// # Errors
     /// `NoLeader`, `NoQuorum`, `Behind`, `TooStale`, `RevisionInFuture`, `Overloaded`, `ShuttingDown`.
@@ -306,7 +306,7 @@ impl Node {
 
     /// Tries to pass the read barrier, which lowers [`Node::age`].
     pub async fn refresh_age(&self, deadline: Instant) {
-        // After a failure, the age is simply what it was.
+        // A failure leaves the age unchanged.
         let _refused = self.0.barrier.pass(give_up(deadline)).await;
     }
 
@@ -335,21 +335,21 @@ impl Node {
         self.0.hub.view().state.revision()
     }
 
-    /// Pins a version for the later pages of a list, and returns the pin's number for the page token.
+    /// Pins a state for the later pages of a list, and returns the pin's number for the page token.
     #[must_use]
     pub fn pin(&self, state: State) -> u64 {
         self.0.pins.pin(state)
     }
 
-    /// Returns the pinned version that a page token names.
+    /// Returns the pinned state that a page token names.
     ///
     /// # Errors
-    /// `PageExpired` if the version is no longer pinned.
+    /// `PageExpired` if the state is no longer pinned.
     pub fn pinned(&self, number: u64) -> Result<State, NodeError> {
         self.0.pins.pinned(number).ok_or(NodeError::PageExpired)
     }
 
-    /// Unpins the version of a finished list.
+    /// Unpins the state of a finished list.
     pub fn unpin(&self, number: u64) {
         self.0.pins.unpin(number);
     }
@@ -417,13 +417,13 @@ impl Node {
         &self.0.hub
     }
 
-    /// Returns a token that is cancelled when the node starts to shut down. Streams must end then.
+    /// Returns a token that is cancelled when the node starts to shut down. Streams must then close.
     #[must_use]
     pub fn stopping(&self) -> CancellationToken {
         self.0.stop.clone()
     }
 
-    /// Returns how often the proposer's loop has run. It runs at least every 100 ms until the node stops.
+    /// Returns the iteration count of the proposer's loop, which runs at least every 100 ms until the node stops.
     #[must_use]
     pub fn proposer_turns(&self) -> u64 {
         self.0.proposer.turns()
@@ -434,7 +434,7 @@ impl Node {
         self.0.raft.transfer_leadership(DRAIN_MAX).await;
     }
 
-    /// Rejects new calls, ends streams, and waits until the calls in flight are answered.
+    /// Rejects new calls, closes streams, and waits until the calls in flight are answered.
     pub async fn shut_down(&self) {
         self.0.stop.cancel();
         self.0.tasks.close();

@@ -1,8 +1,7 @@
-//! Versions of the registry that are pinned for unfinished lists.
+//! Pins the registry's state for paginated lists.
 //!
-//! A page token names a pinned version by its number. The later pages of a list are read from that version, so all
-//! pages show the same revision. There are only a few pins, and they expire soon. If there are too many, the oldest is
-//! dropped.
+//! A page token holds the number of a pin. Later pages are read from the pinned state, so all pages show the same
+//! revision. Unused pins expire. When a limit is exceeded, the oldest pin is dropped.
 
 use std::{
     collections::VecDeque,
@@ -15,13 +14,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::registry::State;
 
-/// The maximum number of pinned versions.
 const PINS_MAX: usize = 64;
-/// The time that a version stays pinned after its last page was read.
+/// The time that a state stays pinned after its last page was read.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum memory, as estimated, of the replaced and removed records that only pinned versions keep alive.
+/// The limit on the estimated memory of old records that only pins keep alive.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
-/// The estimated memory that a pinned version costs for each later revision: a large record and its share of the maps.
+/// The estimated memory that a pinned state costs for each later revision: a large record and its share of the maps.
 const REVISION_COST_BYTES: u64 = 2_048;
 
 #[derive(Debug)]
@@ -31,7 +29,7 @@ struct Pin {
     until: Instant,
 }
 
-/// The pinned versions, oldest first.
+/// The last pin number, and the pins from oldest to newest.
 #[derive(Debug, Default)]
 pub(super) struct Pins {
     pins: Mutex<(u64, VecDeque<Pin>)>,
@@ -39,7 +37,7 @@ pub(super) struct Pins {
 }
 
 impl Pins {
-    /// Pins a version and returns the pin's number.
+    /// Pins a state and returns the pin's number.
     pub(super) fn pin(&self, state: State) -> u64 {
         let now = Instant::now();
         let present = state.revision().0;
@@ -65,7 +63,7 @@ impl Pins {
         number
     }
 
-    /// Unpins versions when they expire, and all of them when `stop` is cancelled.
+    /// Unpins states when they expire, and all of them when `stop` is cancelled.
     pub(super) async fn run(&self, stop: CancellationToken) {
         let freeing = async {
             loop {
@@ -79,7 +77,7 @@ impl Pins {
         self.lock().1.clear();
     }
 
-    /// Unpins the versions that have expired, and returns when the next one expires.
+    /// Unpins the states that have expired, and returns when the next one expires.
     fn free_expired(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut guard = self.lock();
@@ -87,7 +85,7 @@ impl Pins {
         guard.1.iter().map(|pin| pin.until).min()
     }
 
-    /// Returns the version with this number if it is still pinned, and restarts its expiry.
+    /// Returns the state with this number if it is still pinned, and restarts its expiry.
     pub(super) fn pinned(&self, number: u64) -> Option<State> {
         let now = Instant::now();
         let mut guard = self.lock();
@@ -96,7 +94,6 @@ impl Pins {
         Some(pin.state.clone())
     }
 
-    /// Unpins the version of a finished list.
     pub(super) fn unpin(&self, number: u64) {
         self.lock().1.retain(|pin| pin.number != number);
     }

@@ -1,10 +1,11 @@
 //! The leader's proposer, which [batches](super::batch) waiting writes and renewals into log entries.
 //!
-//! It takes an entry's stamp from the lease clock *after* it has collected the entry's last call, and proposes the
-//! entry for the current term only ([`Raft::propose`]).
+//! Each entry carries a *stamp*: a reading of the lease clock, taken *after* the entry's last call was collected. A
+//! *bare stamp* is an entry without calls, which only advances lease time. Entries are proposed for the current term
+//! only ([`Raft::propose`]).
 //!
-//! It never proposes a call after the caller's deadline, and proposes only if it has heard from a quorum within the
-//! election timeout. Until then, calls keep waiting. At their deadline, they fail as not applied.
+//! The proposer holds calls back unless it has heard from a quorum within the election timeout. A call that is still
+//! waiting at its deadline fails as not applied.
 
 use std::{
     sync::{
@@ -41,7 +42,7 @@ const WRITE_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[Threshold {
     size: 256,
     window_ms: 2,
 }; IN_FLIGHT_MAX];
-/// Renewals wait longer than writes, because they never stop, and a delay costs their callers nothing.
+/// Renewals get a longer window than writes, because they arrive continuously and aren't latency-sensitive.
 const RENEWAL_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[
     Threshold {
         size: 256,
@@ -60,7 +61,7 @@ const WRITES_MAX_BYTES: usize = 32 << 20;
 const RENEWALS_MAX: usize = 4_096;
 /// The maximum encoded size of an entry's writes. A single write may exceed it.
 const ENTRY_MAX_BYTES: usize = 5 << 19;
-/// The minimum that a write counts towards that size, so that an entry has at most 4,096 writes.
+/// The minimum that a write counts towards `ENTRY_MAX_BYTES`, so that an entry has at most 4,096 writes.
 const WRITE_MIN_BYTES: usize = ENTRY_MAX_BYTES / 4_096;
 /// The maximum number of renewals in an entry. A single call may exceed it.
 pub(super) const ENTRY_MAX_RENEWALS: usize = 100_000;
@@ -84,7 +85,7 @@ impl Call for WaitingRenewals {
 
 /// The conditions under which a call may be proposed, and the channel for its result.
 struct Caller<T> {
-    /// The term that this node must lead, if it matters.
+    /// The term that this node must lead, or `None` for any term.
     term: Option<Term>,
     /// The deadline on the node's [`Clock`], which includes suspended time.
     propose_by: Duration,
@@ -148,7 +149,7 @@ impl ProposerHandle {
         response.await.unwrap_or(Err(Failure::Unknown))
     }
 
-    /// Renews leases under the same conditions. The results have the order of `ids`.
+    /// Renews leases under the same conditions as `write`. The results are in the order of `ids`.
     pub(super) async fn renew(
         &self,
         ids: Vec<LeaseId>,
@@ -172,7 +173,7 @@ impl ProposerHandle {
         self.status.clock_running.load(Ordering::Relaxed)
     }
 
-    /// Returns how often the proposer's loop has run.
+    /// Returns the number of iterations of the proposer's loop.
     pub(super) fn turns(&self) -> u64 {
         self.status.turns.load(Ordering::Relaxed)
     }
@@ -193,7 +194,6 @@ pub(super) struct FinishedEntry {
     result: Result<Committed, Failure>,
 }
 
-/// The proposer's task.
 pub(super) struct Proposer {
     raft: Raft,
     clock: Arc<dyn Clock>,

@@ -1,7 +1,7 @@
 //! Merges the renewals of many clients into a few messages for the leader.
 //!
-//! A message that fails is sent to the next leader, because renewing twice does no harm. If a renewal isn't confirmed in
-//! time, its client receives `Unconfirmed` and can renew at another node. This node still sends it to the next leader.
+//! A failed message is retried, because renewing twice does no harm. If a renewal isn't confirmed in time, its client
+//! receives `Unconfirmed` and can renew at another node. This node still sends the renewal to the next leader.
 
 use std::time::Duration;
 
@@ -36,7 +36,6 @@ const THRESHOLDS: &[Threshold] = &[
 const UNCONFIRMED_MAX: usize = ENTRY_MAX_RENEWALS;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The renewals of one client.
 pub(super) struct ClientRenewals {
     ids: Vec<LeaseId>,
     reply: oneshot::Sender<RenewalResults>,
@@ -65,7 +64,6 @@ impl RenewalMergerHandle {
     }
 }
 
-/// The task that merges renewals.
 pub(super) struct RenewalMerger {
     forwarder: Forwarder,
     queue: Queue<ClientRenewals>,

@@ -1,7 +1,7 @@
 //! Accepts the connections on the peer port, within limits.
 //!
 //! Other nodes open few connections and use them immediately, so the limit is low. A connection that doesn't send the
-//! HTTP/2 preface in time is closed. If the limit is reached, this happens as soon as another connection arrives. Pings
+//! HTTP/2 preface in time is closed. At the limit, a new connection evicts the oldest one without a preface. Pings
 //! detect connections that become silent later. If the process runs out of file descriptors, the accept loop pauses
 //! instead of spinning.
 
@@ -23,17 +23,17 @@ use tokio::{
 };
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// The maximum number of open connections. Each other node has one per `ConnectionClass`, and briefly more when it reconnects.
+/// The maximum number of open connections. Each peer has one per `ConnectionClass`, and briefly more on reconnect.
 pub(super) const CONNECTIONS_MAX: usize = 128;
 /// The time within which a new connection must send the HTTP/2 preface. Nodes send it immediately.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The length of the preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
-/// The time that a connection beyond the limit waits until a silent one has been closed.
+/// The maximum time that a connection over the limit waits for an evicted connection to close.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The pause after an accept that failed for lack of file descriptors or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// The minimum interval between two log messages about such failures.
+/// The minimum interval between two log messages about failed accepts.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Returns the accepted connections as a stream that never ends.
@@ -63,7 +63,7 @@ impl Acceptor {
         loop {
             let stream = match self.listener.accept().await {
                 Ok((stream, _)) => stream,
-                // The process is ending, and this task ends with it.
+                // The runtime is shutting down and will drop this task.
                 Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => std::future::pending().await,
                 Err(error) => {
                     if self.logged.is_none_or(|at| at.elapsed() > LOG_EVERY) {

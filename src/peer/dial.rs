@@ -1,4 +1,4 @@
-//! Connections to other nodes. There is one cached channel per node and [`ConnectionClass`], which connects on first use.
+//! Connections to other nodes: one cached channel per node and [`ConnectionClass`], which connects on first use.
 
 use std::{
     collections::BTreeMap,
@@ -28,14 +28,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const PING_EVERY: Duration = Duration::from_millis(500);
 /// The timeout for the response to a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for `Hello` and `Found` calls.
+/// The timeout for `Hello` and `Bootstrap` calls.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of bytes that may be in transit on a stream. It is enough for an append of maximum size.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// The number of bytes that may be in transit on a connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
-/// The purpose of a connection. Each has a connection of its own, so that bulk data can't delay urgent messages.
+/// The purpose of a connection. Each class has its own connection, so that bulk data can't delay urgent messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectionClass {
     /// Votes, heartbeats and leadership transfers. They are small and urgent.
@@ -55,7 +55,7 @@ pub struct PeersConfig {
     pub name: NodeName,
     /// The runtime that drives the connections.
     pub runtime: Handle,
-    /// The connector that opens them.
+    /// The connector that opens the connections.
     pub connector: Connector,
 }
 
@@ -81,7 +81,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Creates an instance that knows no other nodes.
+    /// Creates an empty set of peers.
     #[must_use]
     pub fn new(config: PeersConfig) -> Arc<Self> {
         Arc::new(Self {
@@ -91,7 +91,7 @@ impl Peers {
         })
     }
 
-    /// Sets the identity of this node. Only `Hello` and `Found` can be called before that. Further calls have no
+    /// Sets the identity of this node. Only `Hello` and `Bootstrap` can be called before that. Further calls have no
     /// effect, because a node never changes its identity.
     pub fn set_identity(&self, cluster_id: ClusterId, node_id: NodeId) {
         self.identity.get_or_init(|| (cluster_id, node_id));
@@ -115,8 +115,8 @@ impl Peers {
         *old = addresses;
     }
 
-    /// Sets the address of one node. This is for addresses that [`Peers::set_members`] hasn't received yet, for instance
-    /// because the configuration of the cluster isn't known.
+    /// Sets the address of one node. This is for addresses that [`Peers::set_members`] hasn't received yet,
+    /// for example because the configuration of the cluster isn't known.
     pub fn set_address(&self, node_id: NodeId, address: &str) {
         let mut connections = self.lock();
         if connections.addresses.get(&node_id).is_none_or(|known| known != address) {
@@ -179,7 +179,7 @@ impl Peers {
         async move { asked?.await }
     }
 
-    /// Requests a page of a list from the node that has pinned its version.
+    /// Requests a page of a list from the node that has pinned the list's revision.
     ///
     /// # Errors
     /// See [`PeerError`]. It is safe to repeat the call.
@@ -210,8 +210,8 @@ impl Peers {
         answer.map(tonic::Response::into_inner).map_err(PeerError::from_status)
     }
 
-    /// Tells a member that this node is running. If that member is the leader, it immediately retries what it had
-    /// postponed after a failure.
+    /// Tells a member that this node is running. If that member is the leader, it immediately resumes replication
+    /// to this node instead of waiting for the backoff.
     ///
     /// # Errors
     /// See [`PeerError`]. It is safe to repeat the call.

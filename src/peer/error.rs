@@ -1,4 +1,4 @@
-//! Errors of calls to other nodes.
+//! Errors from calls to other nodes.
 
 use tonic::{Code, Status};
 

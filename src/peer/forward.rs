@@ -41,7 +41,7 @@ pub(super) const IN_FLIGHT_MAX: usize = 8_192;
 const OUTBOUND_MAX: usize = 64;
 /// The timeout for opening the stream, including the connection.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time after a failed attempt to open the stream in which requests fail without another attempt.
+/// After the stream fails to open, requests fail immediately for this long.
 const REOPEN_DELAY: Duration = Duration::from_millis(20);
 
 /// The request hasn't been sent, and its caller is waiting.
@@ -126,7 +126,7 @@ impl ForwardConnection {
             queued?;
             match tokio::time::timeout(timeout, answered).await {
                 Ok(Ok(answer)) => answer,
-                // The last handle to the connection was dropped, which also ends the task. The request may have been
+                // The last handle to the connection was dropped, which aborts the task. The request may have been
                 // sent before.
                 Ok(Err(_task_ended)) => Err(give_up(&state, || PeerError::Broken)),
                 Err(_elapsed) => Err(give_up(&state, || PeerError::TimedOut)),
@@ -135,7 +135,7 @@ impl ForwardConnection {
     }
 }
 
-/// Returns the error for a caller that gives up. A request that hasn't been sent is withdrawn, and never will be.
+/// Returns the error for a caller that gives up. A request that hasn't been sent is withdrawn and is never sent.
 fn give_up(state: &AtomicU8, if_sent: impl FnOnce() -> PeerError) -> PeerError {
     match state.compare_exchange(WAITING, WITHDRAWN, Ordering::AcqRel, Ordering::Acquire) {
         Ok(_) => PeerError::NotSent("no connection in time".to_owned()),

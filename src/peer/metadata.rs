@@ -1,5 +1,5 @@
-//! The metadata that names the cluster, the sender and the receiver of a call. All calls carry it except `Found`, and
-//! `Hello` when it only asks for the identity of a node.
+//! The metadata that names the cluster, the sender and the receiver of a call. All calls carry it except `Bootstrap`,
+//! and `Hello` when it only asks for the identity of a node.
 //!
 //! ```text
 //! roster-cluster-id   16 hex digits

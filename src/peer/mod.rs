@@ -1,9 +1,9 @@
 //! Communication between the nodes of a cluster: connections to other nodes, and the server on the peer port.
 //!
-//! A node keeps one connection per peer and [`ConnectionClass`], which it opens on first use. Metadata on every call names the
+//! A node keeps one connection per peer and [`ConnectionClass`], opened on first use. Metadata on every call names the
 //! cluster, the sender and the receiver. A call for another cluster or node is rejected before its message is read.
 //!
-//! A forwarded request ends in one of three ways, and its caller learns which: it got a response; it was certainly not
+//! A forwarded request has one of three results, and its caller learns which: it got a response; it was certainly not
 //! sent; or it was sent, and its outcome is unknown. This module never retries. If a request was not sent, the caller
 //! can send it elsewhere.
 //!

@@ -79,10 +79,10 @@ pub trait Consensus: Send + Sync + 'static {
         chunks: MessageStream<SnapshotChunk>,
     ) -> BoxFuture<'static, Result<SnapshotResponse, Status>>;
 
-    /// Notes that a node is running again.
+    /// Handles `Hello` from a member that has just started.
     fn greeted(&self, from: NodeId) -> BoxFuture<'static, ()>;
 
-    /// Handles a call of a leadership transfer.
+    /// Handles a leadership transfer request.
     fn transfer_leader(
         &self,
         from: NodeId,
@@ -96,7 +96,7 @@ pub trait ForwardHandler: Send + Sync + 'static {
     /// their original order. Dropping the future discards the response, but doesn't cancel the request.
     fn forwarded(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse>;
 
-    /// Returns a page of a list whose version this node has pinned.
+    /// Returns a page of a list whose revision this node has pinned.
     fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>>;
 }
 
@@ -155,7 +155,7 @@ impl PeerService {
 }
 
 /// Serves the peer port until `shutdown` completes. After that, it accepts no more connections. It doesn't wait for the
-/// open ones, which end with Raft's runtime. This must be called on that runtime.
+/// open ones, which close when Raft's runtime shuts down. Must be called on that runtime.
 ///
 /// # Errors
 /// The listener failed.
@@ -262,7 +262,7 @@ impl Peer for PeerService {
             answers,
         ));
         let task = AbortOnDropHandle::new(task);
-        // The response stream owns the task, and ends with its connection.
+        // The response stream owns the task, so closing the connection aborts the task.
         let outbound = ReceiverStream::new(outbound).map(move |answer| {
             let _owned = &task;
             Ok(answer)

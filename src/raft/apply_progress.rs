@@ -20,8 +20,7 @@ use crate::{
     registry::{Registry, State},
 };
 
-/// The number of renewals after which a snapshot is due at the latest. Renewals are small in the log but slow to
-/// replay.
+/// The number of renewals that triggers a snapshot. Renewals are small in the log but slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
 /// While disk space is low, a snapshot is due as soon as it would free this many bytes, or the size of the last
 /// snapshot divided by [`WORTH_FREEING_PART`], whichever is more.
@@ -31,7 +30,6 @@ const WORTH_FREEING_PART: u64 = 16;
 pub(super) const SNAPSHOT_DEFERRED_FOR: Duration = Duration::from_secs(5);
 /// The maximum number of callers that wait for the state at an index.
 const STATE_WAITERS_MAX: usize = 64;
-/// The value that represents the absence of a deadline.
 const NO_DEADLINE: u64 = u64::MAX;
 
 /// The progress of the state machine. The state machine updates it, and the rest of this module reads it.
@@ -45,7 +43,7 @@ pub(super) struct ApplyProgress {
     at: Mutex<AppliedIndex>,
 }
 
-/// The growth since the last snapshot was started. It determines when the next one is due.
+/// The log growth since the last snapshot was started. It determines when the next one is due.
 #[derive(Debug, Default)]
 struct Growth {
     /// The number of bytes of log after which a snapshot is due, unless the last snapshot is larger.
@@ -64,7 +62,7 @@ struct Growth {
     not_before: Option<Instant>,
 }
 
-/// The growth that a snapshot covers.
+/// The log growth that a snapshot covers.
 #[derive(Clone, Copy, Debug, Default)]
 struct Covered {
     log_bytes: u64,
@@ -89,7 +87,7 @@ impl Growth {
     }
 
     /// Estimates by how much the next snapshot is smaller than the last one because instances were removed or
-    /// requests were forgotten.
+    /// remembered request ids expired.
     fn removed_bytes(&self) -> u64 {
         let before = self.last_snapshot.instances as u64;
         let removed = before.saturating_sub(self.instances as u64);
@@ -207,7 +205,7 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Records that a snapshot with this number of instances was started. Growth counts from here.
+    /// Records that a snapshot with this number of instances was started. Resets the growth counters.
     pub(super) fn snapshot_begun(&self, instances: usize) {
         let mut growth = lock(&self.growth);
         growth.instances = instances;
@@ -229,8 +227,7 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Records that a snapshot ran out of disk space. Growth counts from the previous snapshot again, and the next one
-    /// is deferred.
+    /// Records that a snapshot ran out of disk space. Restores the growth counters and defers the next attempt.
     pub(super) fn snapshot_given_up(&self) {
         let mut growth = lock(&self.growth);
         let covered = growth.building.take().unwrap_or_default();
@@ -248,7 +245,7 @@ impl ApplyProgress {
         growth.last_snapshot_bytes + growth.log_bytes + building
     }
 
-    /// Sets whether the disk has little space. Snapshots are taken earlier then.
+    /// Sets whether disk space is low, which makes snapshots due earlier.
     pub(super) fn set_low_space(&self, low: bool) {
         let mut growth = lock(&self.growth);
         growth.low_space = low;

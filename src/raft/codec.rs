@@ -35,7 +35,7 @@ pub(super) enum Malformed {
     /// The data can't be decoded.
     #[error(transparent)]
     Decode(DecodeError),
-    /// The data can't be decoded because a newer version wrote it, in this format if that is known.
+    /// A newer release wrote the data. Contains the data's format, if known.
     #[error("{}", newer_version(.0.as_ref()))]
     NewerVersion(Option<Format>),
     /// The data can be decoded but is invalid.
@@ -152,7 +152,7 @@ pub(super) fn members_of(membership: &Membership) -> Vec<Member> {
     let member = |(&node_id, address): (&u64, &NodeAddress)| {
         Some(Member {
             node_id: NodeId(node_id),
-            // Decoding rejects other invalid names, and the initial names were parsed.
+            // Only an empty name can fail here: all others were validated when they were decoded or configured.
             name: NodeName::parse(&address.name).ok()?,
             peer_address: address.peer_address.clone(),
             client_address: address.client_address.clone(),
@@ -216,7 +216,6 @@ pub(super) fn membership_from_proto(membership: internal::Membership) -> Result<
     Membership::new(configs, nodes).or_else(|error| invalid(error.to_string()))
 }
 
-/// Encodes the metadata of a snapshot.
 pub(super) fn meta_to_proto(meta: &SnapshotMeta, snapshot_id: &str) -> internal::SnapshotMeta {
     internal::SnapshotMeta {
         last_log_id: meta.last_log_id.as_ref().map(log_id_to_proto),
@@ -304,7 +303,6 @@ fn last_format(records: &[Record]) -> Option<Format> {
     formats.next_back().cloned()
 }
 
-/// Decodes a record.
 pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, Malformed> {
     use internal::log_record::Payload as Proto;
     let internal::LogRecord { term, index, payload } = decode_known(bytes.clone())?;
@@ -328,7 +326,7 @@ pub(super) fn append_request_to_proto(request: &AppendEntriesRequest<TypeConfig>
     }
 }
 
-/// Decodes an append and checks what openraft takes for granted: the vote is a leader's, and the records are
+/// Decodes an append and checks what openraft assumes: the vote is a leader's, and the records are
 /// consecutive, ordered by id, and not from a later term than the leader's.
 pub(super) fn append_request_from_proto(
     request: internal::AppendRequest,

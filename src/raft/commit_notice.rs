@@ -5,7 +5,7 @@
 //! every second message is a notice, although the next records follow within a millisecond and carry the same commit
 //! index.
 //!
-//! A notice therefore waits for the next records, but only if records also followed the last few notices soon. In a
+//! A notice therefore waits for the next records, but only if records closely followed the last few notices. In a
 //! quiet cluster, notices are sent immediately, so that a follower's watchers see no delay. Neither do clients that
 //! write to one node and then read from another.
 
@@ -22,12 +22,12 @@ use super::types::TypeConfig;
 
 /// The maximum time that a notice waits for records. The resolution of the timer may double it.
 const NOTICE_DELAY_MAX: Duration = Duration::from_millis(1);
-/// The number of consecutive notices that records must follow soon before the next notice waits.
+/// Notices are delayed only after this many in a row were closely followed by records.
 const FOLLOWED_NOTICES_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
-/// The appends of one leadership to one follower.
+/// The stream of appends to one follower in one term.
 struct Appends<S> {
     input: Fuse<S>,
     /// Set once the first append has been sent. That append checks whether the logs match, so it never waits.
@@ -36,7 +36,7 @@ struct Appends<S> {
     first_notice_at: Option<Instant>,
     /// The latest notice, if it is waiting.
     waiting_notice: Option<Append>,
-    /// The number of consecutive notices that records followed soon.
+    /// The number of consecutive notices that were followed by records within `NOTICE_DELAY_MAX`.
     followed_notices: u32,
 }
 
@@ -154,7 +154,7 @@ mod tests {
             line
         }
 
-        /// Creates a stream in which records followed the last few notices soon. Returns it with the index of the last
+        /// Creates a stream that has started to delay notices. Returns the stream and the index of its last
         /// record. The follower knows that this record is committed.
         async fn in_company() -> (Self, u64) {
             let mut line = Self::begun().await;

@@ -1,6 +1,6 @@
 //! Keeps nodes and leases working when disks fill up.
 //!
-//! A full disk must neither end a node nor stop those writes that make the registry smaller. ADR 13 explains the rules.
+//! A full disk must neither terminate a node nor block writes that shrink the registry. ADR 13 explains the rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,26 +19,26 @@ const PURGE_EVERY: Duration = Duration::from_secs(1);
 /// A leader transfers its leadership after its disk has been full for this long. Disks often fill up together, and the
 /// other nodes need time to report that.
 const TRANSFER_AFTER: Duration = Duration::from_secs(3);
-/// The delay before the leader tries again.
+/// The delay before the leader retries a leadership transfer.
 const TRANSFER_AGAIN_AFTER: Duration = Duration::from_secs(30);
-/// Both delays for a leader that can't write anything. As long as it leads, no write succeeds.
+/// Replaces both transfer delays if the leader can't write at all, because no write succeeds while it leads.
 const TRANSFER_EXHAUSTED_AFTER: Duration = Duration::from_secs(1);
 
 /// The space that is left on the disk with a node's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
-    /// There is enough.
+    /// The disk has enough free space.
     #[default]
     Enough,
-    /// The node takes snapshots early and keeps no log behind them.
+    /// The node takes snapshots early and purges all log records that they cover.
     Low,
     /// The disk counts as full. The leader rejects writes that add data unless a quorum of the voters has space.
     Full,
-    /// Nothing can be written. The node counts towards no quorum for writes.
+    /// Nothing can be written. The node doesn't count towards the write quorum.
     Exhausted,
 }
 
-/// The disks of this node and, while it leads, of the others.
+/// The disk space of this node and, on the leader, of its peers.
 #[derive(Debug)]
 pub(super) struct Disks {
     own: watch::Sender<DiskSpace>,
@@ -86,7 +86,6 @@ impl Disks {
         }
     }
 
-    /// Returns this node's own disk space.
     pub(super) fn own(&self) -> DiskSpace {
         *self.own.borrow()
     }
@@ -122,8 +121,8 @@ impl Disks {
         }
     }
 
-    /// Returns the voters with space, or `None` if no disk is known to be full. A silent voter doesn't count: without
-    /// it, a full one has to store each write.
+    /// Returns the voters with space, or `None` if no disk is known to be full. An unresponsive voter is excluded,
+    /// because a voter with a full disk may have to store each write in its place.
     pub(super) fn with_space(&self, own: NodeId, voters: impl Iterator<Item = u64>) -> Option<BTreeSet<u64>> {
         let own_is_full = self.own() >= DiskSpace::Full;
         let reports = self.lock();
@@ -139,7 +138,7 @@ impl Disks {
         let has_space = |id: &u64| match reports.nodes.get(id) {
             _ if *id == own.0 => !own_is_full,
             Some(report) => !report.is_full() && is_recent(report.at),
-            // It may not have had the time to report.
+            // The voter may not have reported yet in this term.
             None => is_recent(reports.since),
         };
         Some(voters.filter(has_space).collect())
@@ -158,7 +157,7 @@ impl Disks {
 }
 
 /// While there is little space, purges the log behind the latest snapshot and transfers the leadership to a voter with
-/// space. Ends when the node stops.
+/// space. Returns when the node stops.
 pub(super) async fn save_space(core: Core, disks: Arc<Disks>, progress: Arc<ApplyProgress>) {
     let mut own = disks.own.subscribe();
     let mut transferred: Option<Instant> = None;

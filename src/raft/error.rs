@@ -33,7 +33,7 @@ pub enum InitializeError {
     ShuttingDown,
 }
 
-/// The reason why a proposal has no result.
+/// The reason why a proposal failed, or why its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Not appended: this node isn't the leader of that term.
@@ -53,7 +53,7 @@ pub enum ProposeError {
     ShuttingDown,
 }
 
-/// The reason why there is no read index.
+/// The reason why a read index request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
     /// This node isn't the leader.

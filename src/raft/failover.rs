@@ -3,9 +3,9 @@
 //! When a connection from the leader closes, the leader has probably died. The node then requests an election as soon
 //! as the leader's lease allows one.
 //!
-//! Voters reject all candidates until the lease that they granted has ended, counted from the last append that they
-//! received. The node therefore makes its first attempt just after its own lease has ended, and repeats it because the
-//! leases of other voters may end later. Voters take turns, so that they don't split the vote. Each attempt starts with
+//! Voters reject all candidates until the lease that they granted has expired, counted from the last append that they
+//! received. The node therefore makes its first attempt just after its own lease has expired, and retries because the
+//! leases of other voters may expire later. Voters take turns to avoid a split vote. Each attempt starts with
 //! a pre-vote, so it doesn't disturb a leader that is still alive.
 //!
 //! The node also requests an election if there is no leader and another node joins, for example after all nodes have
@@ -25,18 +25,18 @@ use tokio::{
 
 use super::{Core, Leadership, Timings};
 
-/// The delay between the end of this node's lease and its first attempt.
+/// The delay between the expiry of the leader's lease on this node and the first election attempt.
 const MARGIN: Duration = Duration::from_millis(5);
-/// The time that each voter waits longer than the one before it. It is about the duration of an election.
+/// The offset between the attempts of successive voters: about the duration of an election.
 const TURN: Duration = Duration::from_millis(60);
 /// The range of the random delay between two attempts, in milliseconds.
 const RETRY_MS: std::ops::RangeInclusive<u64> = 20..=35;
-/// If a leader was silent for longer than this, its next append is news, because it may have counted as gone.
+/// An append after a gap this long counts as a new contact, because the leader may have been presumed dead.
 const SILENT: Duration = Duration::from_millis(500);
 /// The maximum number of closed connections that wait to be handled. More would add no information.
 const CLOSED_CONNECTIONS_MAX: usize = 16;
 
-/// A leader and its term, as its appends name them.
+/// The sender and term of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Leader {
     pub(super) term: u64,
@@ -92,7 +92,7 @@ impl LeaderContact {
             .is_some_and(|(last, at)| last == leader && at.elapsed() <= silence)
     }
 
-    /// Returns the leader of the latest term that has sent an append, and the time of its last one.
+    /// Returns the leader of the latest term that has sent an append, and the time of its last append.
     pub(super) fn last(&self) -> Option<(Leader, Instant)> {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -4,7 +4,7 @@ use tokio::sync::watch;
 
 use super::codec::Malformed;
 
-/// Reports the error after which the process must exit. Only the first one is kept. Clones share it.
+/// Reports the error after which the process must exit. Keeps only the first error, which all clones share.
 #[derive(Clone, Debug, Default)]
 pub struct Fatal(watch::Sender<Option<String>>);
 

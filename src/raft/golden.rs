@@ -51,7 +51,7 @@ const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_inte
 const UNUSED: [&str; 10] = [
     "roster.internal.v1.CommandReply.log_index",
     "roster.internal.v1.Granted.own",
-    // Snapshots contain shorter forms of these.
+    // Snapshots contain shorter forms of the following fields.
     "roster.internal.v1.CommandReply.registered",
     "roster.internal.v1.CommandReply.updated",
     "roster.internal.v1.Registered.instance",
@@ -328,7 +328,7 @@ fn entries() -> Vec<(u64, Vec<WriteRequest>)> {
         (3, vec![grant(Some(mine), 40_000), register("x", 0, shared(3))]),
         (4, vec![change_settings(), set_format, register("x", 0, shared(1))]),
         (4, vec![register("e", 0, own), register("f", 0, own), grant(None, 5_000), register("g", 0, permanent)]),
-        // The own leases end.
+        // The instances' own leases expire.
         (9, vec![revoke(), revoke()]),
         (9, vec![expecting(0), deregister("d", Some(99), None)]),
         (80, vec![register("a", 6, permanent), batch(BatchHold::Permanent(true)), minimal_register()]),
@@ -443,7 +443,7 @@ fn recording_has_every_field() {
     let missing: Vec<_> = known
         .difference(&used)
         .filter(|field| !UNUSED.contains(&field.as_str()))
-        // The log contains the hash instead.
+        // The log contains a hash of the request id instead.
         .filter(|field| !field.ends_with("Request.request_id"))
         .collect();
     assert!(missing.is_empty(), "add these fields to `entries`: {missing:#?}");

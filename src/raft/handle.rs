@@ -58,10 +58,10 @@ const SNAPSHOT_RETRY: Duration = Duration::from_millis(100);
 const STORE_ACKNOWLEDGED_EVERY: Duration = Duration::from_secs(1);
 /// The interval at which a leadership transfer checks whether it is complete.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum time that a shutdown waits for the append streams to end and for their last responses to be sent.
+/// The maximum time that a shutdown waits for the append streams to send their last responses and close.
 const APPEND_STREAMS_END_MAX: Duration = Duration::from_secs(1);
 
-/// A node's Raft. It is cheap to clone, and stops when the last clone is dropped or [`Raft::shutdown`] is called.
+/// A handle to Raft; cheap to clone. Raft stops when the last clone is dropped or [`Raft::shutdown`] is called.
 #[derive(Clone)]
 pub struct Raft(pub(super) Arc<Inner>);
 
@@ -213,7 +213,7 @@ impl Raft {
     /// only, and only once.
     ///
     /// # Errors
-    /// See [`InitializeError`]. Callers may ignore `Begun`.
+    /// See [`InitializeError`]. Callers may ignore `AlreadyInitialized`.
     pub async fn initialize(&self, members: &[Member]) -> Result<(), InitializeError> {
         use openraft::errors::InitializeError as Refused;
         let nodes: BTreeMap<u64, NodeAddress> = members
@@ -247,7 +247,7 @@ impl Raft {
             .write(LogEntry::new(proposal))
             .with_leader(CommittedLeader::new(term.0))
             .responder(reply);
-        // A single poll hands the entry over unless the core's queue is full, and then nothing was handed over. Without
+        // A single poll enqueues the entry, or has no effect if the core's queue is full. Without
         // `unconstrained`, tokio's cooperative scheduling could look like a full queue.
         let handed_over = tokio::task::unconstrained(write.into_future()).now_or_never();
         let handed_over = match handed_over {
@@ -286,7 +286,7 @@ impl Raft {
     }
 
     /// Returns the read index for reads on a follower. The follower has confirmed this leader of `term` since the reads
-    /// arrived, and its log ended at `last` then. Other voters are asked only if the two aren't a quorum.
+    /// arrived, and reported `last` as its last log index. Asks other voters only if these two nodes aren't a quorum.
     ///
     /// # Errors
     /// See [`ReadIndexError`].
@@ -354,7 +354,7 @@ impl Raft {
     }
 
     /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. Without leases,
-    /// returns the time at which the remembered requests are forgotten, if they take much space.
+    /// returns the time at which the remembered request ids expire, if they use enough space to be worth freeing.
     #[must_use]
     pub fn next_deadline(&self) -> Option<LeaseTime> {
         self.0.progress.next_deadline()
@@ -365,7 +365,7 @@ impl Raft {
     pub fn status(&self) -> RaftStatus {
         let mut status = status_of(&self.0.core.metrics().borrow_watched());
         let leadership = self.0.leadership.borrow();
-        // The metrics may still name the former leader: see `leadership::look`.
+        // The metrics may still name the former leader: see `leadership::publish_if_changed`.
         if leadership.term > status.term {
             (status.term, status.leader) = (leadership.term, leadership.leader);
             if status.role == Role::Leader {
@@ -446,13 +446,13 @@ impl Raft {
         self.0.format
     }
 
-    /// Stops Raft and waits until all of its tasks have ended. Proposals that have no result by then fail with
+    /// Stops Raft and waits until all of its tasks have exited. Proposals that have no result by then fail with
     /// [`ProposeError::Unknown`]. The caller must close the log.
     pub async fn shutdown(&self) {
         // Stop serving other nodes first: openraft logs an error if a message arrives after its core has stopped.
         self.0.stopping.cancel();
         self.0.append_streams.close();
-        // If a stream doesn't end in time, the only consequence is that error in the log.
+        // If a stream doesn't close in time, the only consequence is that logged error.
         let _in_time = tokio::time::timeout(APPEND_STREAMS_END_MAX, self.0.append_streams.wait()).await;
         if self.0.core.shutdown().await.is_err() {
             tracing::warn!("raft did not shut down cleanly");
@@ -514,7 +514,7 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
 }
 
 /// Starts a snapshot whenever one is due, unless the disk lacks the space for it. openraft ignores requests while it
-/// builds a snapshot, so they are repeated as long as one is due.
+/// builds a snapshot, so this task repeats the request as long as a snapshot is due.
 async fn take_snapshots(core: Core, progress: Arc<ApplyProgress>, snapshots: SnapshotStore, hub: Arc<Hub>) {
     let mut deferred = false;
     let mut encoded = None;
@@ -558,7 +558,7 @@ fn space_shortage(
     let needed = estimated.saturating_add(SNAPSHOT_HEADROOM_BYTES);
     store.shortage(needed)?;
     // After many removals, the state is much smaller than the last snapshot.
-    // It also shrinks without a new revision when requests are forgotten.
+    // It also shrinks without a new revision when remembered request ids expire.
     let version = (state.revision(), state.remembered_bytes() >> 20);
     let known = encoded.filter(|(measured, _)| *measured == version);
     let (_, bytes) = *encoded.insert(known.unwrap_or_else(|| (version, snapshot::encoded_bytes(state))));

@@ -31,8 +31,8 @@ pub struct Leadership {
     pub leader: Option<NodeId>,
     /// The leader's entry in the configuration. It is kept here because every response names the leader.
     pub leader_member: Option<Arc<Member>>,
-    /// Set while this node leads and has applied the first entry of its term. The node must not stamp entries before
-    /// that.
+    /// Set while this node leads and has applied the first entry of its term. Until then, the node must not
+    /// propose entries, because it doesn't know the current lease time.
     pub lead: Option<Lead>,
 }
 
@@ -66,8 +66,8 @@ pub(super) async fn track(
     let mut opened = progress.opened();
     let mut members = Vec::new();
     // The full metrics change on every iteration of openraft's core. Read them only when the server metrics, which
-    // describe the leadership, have changed. openraft updates those first, so read the full metrics after their next
-    // change as well.
+    // describe the leadership, have changed. openraft updates the full metrics last, so read them again after
+    // their next change.
     let mut look_again = true;
     loop {
         publish_if_changed(

@@ -92,7 +92,7 @@ impl Log {
         wait_until_written(synced).await
     }
 
-    /// Returns a marker's value. An empty value means that there is none.
+    /// Returns a marker's value. An empty value means that the marker is unset.
     fn marker(&self, marker: Marker) -> Option<Bytes> {
         self.store.marker(marker).filter(|bytes| !bytes.is_empty())
     }
@@ -128,7 +128,7 @@ impl Log {
         }
     }
 
-    /// Does the same as [`Log::read`] on a blocking thread, and starts immediately. Reading waits for the disk, and
+    /// Starts [`Log::read`] on a blocking thread immediately. Reading waits for the disk, and
     /// decoding takes as long as applying.
     fn read_in_background(&self, start: u64, end: u64) -> BoxFuture<'static, io::Result<Vec<Record>>> {
         let log = self.clone();

@@ -3,9 +3,9 @@
 //! ```text
 //!   propose ──► openraft core ──► log ──► storage::LogStore
 //!                  │    ▲  │
-//!         network ─┘    │  └────► machine ──► registry.apply ──► hub.publish ──► response
-//!   (other nodes)     serve                      │
-//!                 (other nodes)               snapshot ──► storage::SnapshotStore
+//!         network ─┘    │  └────► state_machine ──► registry.apply ──► hub.publish ──► response
+//!   (other nodes)     serve                            │
+//!                 (other nodes)                     snapshot ──► storage::SnapshotStore
 //! ```
 //!
 //! Callers can rely on the following:
@@ -19,7 +19,7 @@
 //! The module also contains safeguards that openraft leaves to its users. A restarted leader doesn't resume its term
 //! without a vote. A node that lacks records which it had acknowledged is quarantined, and its vote doesn't count.
 //!
-//! The module doesn't decide about TTLs, stamp entries or retry proposals.
+//! The module doesn't manage TTLs, assign lease time to entries or retry proposals.
 
 mod apply_progress;
 mod codec;

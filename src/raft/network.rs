@@ -283,7 +283,7 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
             .peers
             .request(self.target, ReceiverStream::new(outbound))
             .map_err(|error| unreachable(&error))?;
-        // This task ends after the last chunk, or when the call below has ended.
+        // This task exits after the last chunk, or is aborted when this function returns.
         let reading = AbortOnDropHandle::new(tokio::spawn(send_chunks(vote, snapshot, chunks)));
         tokio::pin!(cancel);
         tokio::select! {
@@ -345,7 +345,7 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
     }
 }
 
-/// Sends a snapshot's head and then its file in chunks. Stops early if the receiver is dropped.
+/// Sends a snapshot's header and then its file in chunks. Stops early if the receiver is dropped.
 async fn send_chunks(vote: Vote, snapshot: Snapshot, chunks: mpsc::Sender<SnapshotChunk>) -> io::Result<()> {
     let send = |chunk: Chunk| chunks.send(SnapshotChunk { chunk: Some(chunk) });
     let (mut file, size_bytes) = snapshot.snapshot.bytes()?;

@@ -23,7 +23,7 @@ const QUORUM_PROBE: Duration = Duration::from_millis(2_000);
 /// seen a longer log than its own needs that long to become a candidate: it waits for the leader's lease, for two
 /// maximum election timeouts, and for its own election timeout.
 const QUORUM_PROBE_ELECTIONS: u32 = 4;
-/// The duration of an election itself.
+/// The time allowed for an election once it has started.
 const ELECTION_DURATION: Duration = Duration::from_millis(200);
 
 /// The options of a node's Raft.
@@ -33,7 +33,7 @@ pub struct RaftOptions {
     pub identity: Identity,
     /// The timings that determine how soon a silent leader is replaced.
     pub timings: Timings,
-    /// The number of log records to keep behind a snapshot. A follower that was away for a short time then needs no
+    /// The number of log records to keep behind a snapshot. A follower that was down for a short time then needs no
     /// snapshot.
     pub kept_behind_snapshot: u64,
     /// A snapshot is due after this many bytes of log, or after the size of the last snapshot if that is larger.

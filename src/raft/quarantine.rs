@@ -1,11 +1,11 @@
 //! Remembers which records other nodes have acknowledged, and quarantines nodes that have lost some of them.
 //!
-//! A node that lacks a record which it had acknowledged has lost a part of its disk. Records that a quorum seemed to
-//! have may be lost with it. openraft only asserts in debug builds that this never happens. This module checks it:
+//! A node that lacks a record which it had acknowledged has lost durable data. Records that a quorum seemed to
+//! have may be gone. openraft only asserts in debug builds that this never happens. This module checks it:
 //!
-//! * Within one leadership, a peer is *quarantined* if its log conflicts at or below the last index that it
-//!   acknowledged. Nothing is replicated to it until the leadership changes, so it counts towards no quorum.
-//! * Across leaderships and restarts of this node, the module remembers which records a peer acknowledged *and* were
+//! * Within one term, a peer is *quarantined* if its log conflicts at or below the last index that it
+//!   acknowledged. Nothing is replicated to it until the leadership changes, so it can't be part of a quorum.
+//! * Across terms and restarts of this node, the module remembers which records a peer acknowledged *and* were
 //!   committed. A peer that lacks one of them is quarantined, and its vote doesn't count.
 //!
 //! This protection has limits. Only a node that has led knows what others acknowledged, so only such nodes can detect
@@ -36,7 +36,7 @@ pub(super) struct Acknowledgements {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The term in which this node led last. `matched` and `quarantined` belong to it.
+    /// The last term in which this node led. `matched` and `quarantined` apply only to that term.
     term: u64,
     committed: Option<LogId>,
     matched: BTreeMap<u64, LogId>,
@@ -145,16 +145,16 @@ impl Acknowledgements {
         self.lock().held.get(&voter.0).copied()
     }
 
-    /// Returns whether a peer's log may be complete, if it ended at `last` a moment ago. It isn't if the peer is
-    /// quarantined, or if the log lacks records that the peer must have had some time before. Records that the peer
-    /// acknowledged only recently don't matter, because it may have reported `last` before that.
+    /// Returns false if a peer is quarantined, or if `last`, its reported last index, is below what it had acknowledged
+    /// at the latest call of `to_store`. Newer acknowledgements are ignored, because the peer may have sent them after
+    /// it reported `last`.
     pub(super) fn may_be_complete(&self, peer: NodeId, last: LogIndex) -> bool {
         let inner = self.lock();
         let held = inner.held_before.get(&peer.0);
         !inner.quarantined.contains(&peer.0) && held.is_none_or(|held| held.index() <= last.0)
     }
 
-    /// Returns whether a voter can have `last` as its last record, given what it held when it was asked.
+    /// Returns whether a voter's `last` record is at least `held`, which it had acknowledged before the vote request.
     pub(super) fn is_plausible(voter: NodeId, held: Option<LogId>, last: Option<LogId>) -> bool {
         if held <= last {
             return true;

@@ -55,8 +55,8 @@ pub(super) struct ReadIndexes {
 }
 
 impl ReadIndexes {
-    /// Answers calls until the node stops. Calls that are waiting when a round begins share it. Later ones need another
-    /// one.
+    /// Answers calls until the node stops. All waiting calls share one confirmation round. Calls that arrive during a
+    /// round wait for the next.
     pub(super) async fn run(self, mut calls: mpsc::Receiver<ReadIndexSender>) {
         let mut slow = BTreeSet::new();
         while let Some(first) = calls.recv().await {
@@ -79,7 +79,7 @@ impl ReadIndexes {
     }
 
     /// Returns the read index for reads on another node, which has confirmed this leader of `term` since they arrived.
-    /// Returns `None` if that isn't a quorum.
+    /// Returns `None` if the two nodes aren't a quorum.
     ///
     /// # Errors
     /// The core doesn't respond in time, or the node is shutting down.
@@ -97,11 +97,11 @@ impl ReadIndexes {
     }
 
     /// Returns the commit index after a quorum of voters has confirmed this leader. `slow` contains the voters that
-    /// didn't respond soon in earlier rounds. They are asked last.
+    /// responded late in earlier rounds. They are asked last.
     async fn confirmed_by_voters(&self, slow: &mut BTreeSet<NodeId>) -> Result<LogIndex, ReadIndexError> {
         let (term, membership, mut others) = self.voters()?;
         others.sort_by_key(|voter| !slow.contains(voter));
-        // The commit index of a new leader says nothing before it has committed an entry of its own term.
+        // The commit index of a new leader may be stale until the leader has committed an entry of its own term.
         let mut opened = self.opened.clone();
         let has_committed = |opened: &Option<(Term, LeaseTime)>| opened.is_some_and(|(opened, _)| opened >= term);
         if opened.wait_for(has_committed).await.is_err() {
@@ -153,8 +153,8 @@ impl ReadIndexes {
         (voter, follows)
     }
 
-    /// Returns the term that this node leads, the configuration, and the other voters. The one that was heard from last
-    /// is at the end.
+    /// Returns the term that this node leads, the configuration, and the other voters, ordered from least to most
+    /// recently heard from.
     fn voters(&self) -> Result<(Term, Membership, Vec<NodeId>), ReadIndexError> {
         let metrics = self.core.metrics();
         let metrics = metrics.borrow_watched();
@@ -196,7 +196,7 @@ impl ReadIndexes {
     }
 }
 
-/// The part of openraft's state that decides about a read index.
+/// The part of openraft's state that determines a read index.
 struct CoreState<'a> {
     vote: &'a Vote,
     membership: &'a Membership,

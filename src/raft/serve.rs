@@ -141,7 +141,7 @@ impl Raft {
     }
 
     /// Appends the leader's records. Responds to each append when it is durable, in the order of the requests. The
-    /// stream ends after the first append that is rejected.
+    /// stream closes after the first append that is rejected.
     pub fn serve_append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
         let room = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
         let problem = Arc::new(Mutex::new(None));
@@ -187,7 +187,7 @@ impl Raft {
     ///
     /// # Errors
     /// The snapshot is damaged or doesn't fit on the disk, another one is being received, or the node is shutting down.
-    /// Nothing has changed then.
+    /// The node's state is unchanged in these cases.
     pub async fn serve_snapshot(
         &self,
         from: NodeId,
@@ -251,7 +251,7 @@ impl Raft {
         Ok((vote, meta))
     }
 
-    /// Handles the greeting of a member that has started. If this node leads, it sends the log to the member
+    /// Handles `Hello` from a member that has started. If this node leads, it sends the log to the member
     /// immediately instead of waiting for the delay after a failed attempt. If there is no leader, an election may
     /// succeed now.
     pub async fn serve_greeting(&self, from: NodeId) {
@@ -357,7 +357,7 @@ fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) ->
     Ok(Received { file, state })
 }
 
-/// The responses' side of a stream's window. When the responses are dropped, no more requests are accepted.
+/// The flow-control window, as owned by the response stream. Dropping it stops the intake of requests.
 struct ResponseWindow {
     window: Arc<Semaphore>,
     /// Marks the stream as open until the last response has been sent.
@@ -370,14 +370,13 @@ impl Drop for ResponseWindow {
     }
 }
 
-/// The appends of one stream on their way to openraft. If the stream breaks, the leader may be dead, so [`LeaderContact`] is
-/// informed.
+/// An incoming stream of appends. Notifies [`LeaderContact`] if the stream breaks, because the leader may be dead.
 struct IncomingAppends {
     from: NodeId,
     requests: MessageStream<AppendRequest>,
     window: Arc<Semaphore>,
     problem: Arc<Mutex<Option<Status>>>,
-    /// Cancelled when the disk is full, to end the responses at once.
+    /// Cancelled when the disk is full, to close the response stream immediately.
     disk_is_full: CancellationToken,
     heard: Arc<LeaderContact>,
     disks: Arc<Disks>,
@@ -426,14 +425,14 @@ impl IncomingAppends {
         }
     }
 
-    /// Ends the stream with a status that tells the leader why.
+    /// Closes the stream with a status that tells the leader why.
     fn end_with<T>(&mut self, why: Status) -> Option<T> {
         *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
         self.ended = true;
         None
     }
 
-    /// Ends the stream without waiting for the responses to earlier appends, which need disk space. Until the leader
+    /// Closes the stream without waiting for the responses to earlier appends, which need disk space. Until the leader
     /// receives a response or an error, it can't purge the entries that it may have to send again.
     fn end_with_full_disk<T>(&mut self) -> Option<T> {
         let ended = self.end_with(disk_full());

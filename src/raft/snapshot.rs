@@ -41,14 +41,14 @@ const META_MAX_BYTES: usize = 1 << 20;
 const PIECE_BYTES: usize = 512 << 10;
 /// The disk space that a snapshot must leave free for the log.
 pub(super) const SNAPSHOT_HEADROOM_BYTES: u64 = 16 << 20;
-/// The length of a pause, as a multiple of the time that the piece before it took. Without pauses, writing a snapshot
+/// The length of a pause, as a multiple of the time spent on the previous chunk. Without pauses, writing a snapshot
 /// of 100 MB increased the p99 latency of concurrent calls tenfold.
 const PAUSE_FACTOR: u32 = 4;
 /// The maximum length of a pause.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// The number of decoded items that are passed on together when a snapshot is read.
+/// The number of decoded items per batch when a snapshot is read.
 const BATCH_ITEMS: usize = 256;
-/// The maximum number of such groups that wait to be added to the state.
+/// The maximum number of decoded batches that wait to be added to the state.
 const BATCHES_WAITING_MAX: usize = 4;
 
 /// A complete snapshot that is being sent or installed.

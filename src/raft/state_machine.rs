@@ -1,5 +1,5 @@
 //! Implements openraft's state machine: applies committed entries to the registry and publishes the new state to the
-//! hub.
+//! hub, which serves reads and watches.
 //!
 //! Each batch of entries is applied, then published, and only then answered. A caller that has received its response
 //! therefore finds the effect in every read on this node.
@@ -30,10 +30,10 @@ use crate::{
 
 /// The maximum number of entries that are published together.
 const BATCH_MAX_ENTRIES: usize = 64;
-/// The number of changes after which a batch ends, even if it has few entries.
+/// The number of changes after which a batch is published, even if it has few entries.
 const BATCH_MAX_CHANGES: usize = 4_096;
-/// The same limit while the node is catching up after a start or an interruption and no caller waits for a response. It
-/// is higher because publishing a version has a cost: the next change can't modify that version in place.
+/// Replaces `BATCH_MAX_CHANGES` while the node is catching up and no caller waits for a response. Publishing less
+/// often is cheaper, because the next change can't modify a published state in place.
 const CATCHING_UP_MAX_CHANGES: usize = 32_768;
 
 /// The state machine of a node.

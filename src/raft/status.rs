@@ -78,7 +78,6 @@ pub(super) fn role_of(metrics: &Metrics) -> Role {
     }
 }
 
-/// Converts openraft's metrics.
 pub(super) fn status_of(metrics: &Metrics) -> RaftStatus {
     let mut progress: BTreeMap<NodeId, MemberProgress> = BTreeMap::new();
     for (&node_id, matched) in metrics.replication.iter().flatten() {

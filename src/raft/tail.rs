@@ -55,7 +55,6 @@ impl Tail {
         }
     }
 
-    /// Removes all records.
     pub(super) fn clear(&mut self) {
         self.records.clear();
         self.bytes = 0;

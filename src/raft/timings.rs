@@ -12,14 +12,14 @@ pub const SNAPSHOT_AFTER_BYTES: u64 = 8 << 20;
 pub struct Timings {
     /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// The minimum election timeout. A follower waits for it after the leader's lease has ended.
+    /// The minimum election timeout. The timeout starts when the leader's lease expires.
     pub election_min: Duration,
     /// The maximum election timeout. It is also the duration of the leader's lease.
     pub election_max: Duration,
 }
 
 impl Timings {
-    /// Returns the time after which a silent node counts as gone.
+    /// Returns the time after which an unresponsive node is presumed dead.
     pub(super) fn silence(&self) -> Duration {
         self.election_max * 2
     }

@@ -85,14 +85,13 @@ pub(crate) struct LogEntry(Arc<Shared>);
 
 struct Shared {
     entry: Entry,
-    /// The message of a proposed entry, until `record` contains it.
+    /// The protobuf message of a proposed entry. It is consumed when `record` is encoded.
     message: Mutex<internal::Entry>,
     /// The encoded log record. It exists once the entry's log index is known.
     record: OnceLock<Bytes>,
 }
 
 impl LogEntry {
-    /// Creates a log entry from a proposal.
     pub(super) fn new(proposal: Proposal) -> Self {
         let Proposal { entry, message } = proposal;
         Self(Arc::new(Shared {
@@ -116,7 +115,7 @@ impl LogEntry {
     }
 
     /// Returns the encoded record. If there is none yet, `encode` creates it from the entry's message.
-    /// An entry has only one place in the log, so the bytes never differ.
+    /// An entry is appended at only one index, so the bytes can be cached.
     pub(super) fn record(&self, encode: impl FnOnce(internal::Entry) -> Bytes) -> Bytes {
         let encode = || {
             let mut message = self.0.message.lock().unwrap_or_else(PoisonError::into_inner);
@@ -125,7 +124,7 @@ impl LogEntry {
         self.0.record.get_or_init(encode).clone()
     }
 
-    /// Returns the size of the encoded record, or 0 if the entry has no place in the log yet.
+    /// Returns the size of the encoded record, or 0 if the entry hasn't been appended yet.
     pub(super) fn size_bytes(&self) -> usize {
         self.0.record.get().map_or(0, Bytes::len)
     }

@@ -1,4 +1,4 @@
-//! The functions that the commands and the expiry of leases share to change the state.
+//! State mutations shared by commands and lease expiry.
 
 use std::sync::Arc;
 
@@ -21,7 +21,6 @@ pub(super) struct Applier<'a> {
 }
 
 impl Applier<'_> {
-    /// Runs a command.
     pub(super) fn run(&mut self, command: &Command) -> CommandReply {
         let result = match command {
             Command::Register(command) => self.register(command),
@@ -61,9 +60,9 @@ impl Applier<'_> {
 
     /// Removes a record, which must have been detached from its lease, and leaves a fence.
     ///
-    /// After a deregistration, the fence rejects the record's incarnation, or `ended_incarnation` if that is greater, and all
-    /// earlier ones. After the end of a lease, it rejects only the incarnations before the record's, because the owner
-    /// may not know yet that the lease has ended, and may register again.
+    /// After a deregistration, the fence rejects incarnations up to the record's or `ended_incarnation`, whichever is
+    /// greater. After a lease expires or is revoked, the fence rejects only incarnations below the record's, because
+    /// the owner may still be running and register again.
     pub(super) fn remove(&mut self, revision: Revision, key: &InstanceKey, removal: Removal) {
         let Some(before) = self.state.take(key) else {
             return;
@@ -84,8 +83,8 @@ impl Applier<'_> {
         });
     }
 
-    /// Ends a lease and removes its instances, in key order and in one revision. Returns the number of instances, or
-    /// `None` if the lease doesn't exist.
+    /// Removes a lease and its instances, in key order and in one revision. Returns the number of instances, or `None`
+    /// if the lease doesn't exist.
     pub(super) fn end_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
         let holding = self.state.leases.remove(id)?;
         let revision = self.next_revision();
@@ -102,11 +101,11 @@ impl Applier<'_> {
     }
 }
 
-/// The reason for a removal, and the incarnation that ends with it.
+/// The reason for a removal, and the incarnation to fence.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Removal {
     pub(super) reason: RemoveReason,
-    /// The incarnation that the Deregister named, or 0 if it named none. `None` = the lease ended.
+    /// The Deregister's incarnation (0 if unset), or `None` if the lease expired or was revoked.
     pub(super) ended_incarnation: Option<Incarnation>,
 }
 
@@ -135,7 +134,7 @@ impl State {
     }
 }
 
-/// Rejects a command if the `mod_revision` of the record isn't the expected one; 0 = no record.
+/// Rejects a command if the record's `mod_revision` differs from `expected`. A missing record counts as 0.
 pub(super) fn check_revision(
     record: Option<&Instance>,
     key: &InstanceKey,

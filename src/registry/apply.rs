@@ -1,10 +1,10 @@
-//! Applies log entries: first lease time and renewals, then the end of the leases that are due, then the commands.
+//! Applies log entries: first lease time and renewals, then lease expiry, then the commands.
 
 use super::{Applied, Entry, RemoveReason, State, applier::Applier, due::DueHeap, requests::RequestIndex};
 use crate::model::LeaseTime;
 
 /// The maximum number of instances that one entry removes because their leases are due. A lease without instances
-/// counts as one. At least one lease ends, however many instances it holds.
+/// counts as one. At least one lease expires, however many instances it holds.
 ///
 /// The other leases wait for the next entries, so that a mass expiry doesn't delay the entries behind it. With a limit
 /// of 1,000, a renewal behind such an entry took three times as long as usual. The limit affects the state, so it must
@@ -38,8 +38,8 @@ impl Registry {
     ///
     /// 1. Lease time becomes the greater of its current value and the stamp. Renewals extend their leases from lease
     ///    time, not from the stamp, because a new leader's stamp can be lower.
-    /// 2. Leases whose deadline is before lease time end in the order of (deadline, id), within [`REMOVALS_PER_ENTRY`].
-    ///    A lease that has to wait is still alive: it is listed and can be renewed.
+    /// 2. Leases whose deadline is before lease time expire in the order of (deadline, id), within
+    ///    [`REMOVALS_PER_ENTRY`]. A lease that has to wait is still alive: it is listed and can be renewed.
     /// 3. The commands run, except repeated attempts of requests that were applied before.
     pub fn apply(&mut self, entry: &Entry) -> Applied {
         let state = &mut self.state;
@@ -67,7 +67,7 @@ impl Registry {
         }
     }
 
-    /// Returns the current state, a consistent version that is cheap to clone.
+    /// Returns the current state, which is cheap to clone.
     #[must_use]
     pub fn state(&self) -> &State {
         &self.state
@@ -219,7 +219,7 @@ mod tests {
         harness.apply(&[], vec![grant; limit + left]);
         assert!(harness.advance_to(3_000).is_empty());
         assert_eq!(harness.registry.state().lease_count(), left);
-        // Each grant and each end creates a revision.
+        // Each grant and each expiry creates a revision.
         let changes = 2 * limit + left;
         assert_eq!(harness.revision(), Revision(changes as u64));
     }

@@ -7,7 +7,7 @@ use crate::model::{
     Hold, Incarnation, InstanceKey, InstanceSpec, LeaseId, LeaseTime, RequestId, Revision, Status, Ttl,
 };
 
-/// A log entry: what the leader collected from its queues, and the lease time at which it closed the entry.
+/// A log entry: a batch of renewals and requests, and the lease time at which the leader proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     /// The reading of the leader's lease clock, taken after the last renewal and command of the entry was collected.
@@ -20,12 +20,12 @@ pub struct Entry {
     pub requests: Vec<Request>,
 }
 
-/// A command, and the call to which it belongs.
+/// A command with the request id that deduplicates its retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The id that all attempts of a call share. Only the first attempt takes effect. `None` = each attempt does.
+    /// The id that all attempts of a call share. Only the first attempt takes effect. Without an id, all do.
     pub id: Option<RequestId>,
-    /// A checksum of the command, if there is an id. It reveals that an id is used for two different calls.
+    /// A checksum of the command, set if there is an id. Detects the reuse of an id for a different call.
     pub checksum: u32,
     /// The command to run.
     pub command: Command,
@@ -46,7 +46,7 @@ impl From<Command> for Request {
 pub enum Command {
     /// Registers an instance, or replaces its record.
     Register(Register),
-    /// Registers many instances with the same hold, in one revision: all of them or none.
+    /// Registers many instances atomically, in one revision.
     BatchRegister(BatchRegister),
     /// Changes some fields of an instance.
     Update(Update),
@@ -54,17 +54,17 @@ pub enum Command {
     Deregister(Deregister),
     /// Creates a shared lease, or renews the existing one if it has the same TTL.
     GrantLease {
-        /// The id that the caller chose. `None` = the next id in sequence.
+        /// The id that the caller chose, or `None` to assign the next id in sequence.
         lease_id: Option<LeaseId>,
         /// The lease's TTL.
         ttl: Ttl,
     },
-    /// Ends a lease and removes its instances. It isn't an error if the lease doesn't exist.
+    /// Revokes a lease and removes its instances. It isn't an error if the lease doesn't exist.
     RevokeLease {
         /// The lease's id.
         lease_id: LeaseId,
     },
-    /// Raises the format. It has no effect if a newer format is in use.
+    /// Upgrades the cluster's log and snapshot format. Does nothing if a newer format is in use.
     SetFormat(Format),
     /// Changes replicated settings.
     ChangeSettings(SettingsChange),
@@ -88,12 +88,11 @@ pub struct Register {
     pub instance: InstanceSpec,
     /// The lease, if any, that will hold the instance.
     pub hold: Hold,
-    /// The expected `mod_revision` of the record; 0 = there must be no record. With any other record, the command is
-    /// rejected.
+    /// The `mod_revision` that the record must have, or 0 if the record must not exist.
     pub expected_mod_revision: Option<Revision>,
 }
 
-/// A command that registers many instances with the same hold.
+/// A command that registers many instances, all under the same shared lease or all permanent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchRegister {
     /// The instances, whose keys must differ; at most [`BATCH_MAX`](crate::model::limits::BATCH_MAX).
@@ -107,11 +106,11 @@ pub struct BatchRegister {
 pub struct Update {
     /// The instance's key.
     pub key: InstanceKey,
-    /// The new status. `None` = unchanged.
+    /// The new status, or `None` to keep the current one.
     pub status: Option<Status>,
-    /// The new weight. `None` = unchanged.
+    /// The new weight, or `None` to keep the current one.
     pub weight: Option<u32>,
-    /// The new version. `None` = unchanged.
+    /// The new version, or `None` to keep the current one.
     pub version: Option<String>,
     /// The tags to add.
     pub add_tags: BTreeSet<String>,
@@ -121,9 +120,9 @@ pub struct Update {
     pub set_metadata: BTreeMap<String, String>,
     /// The metadata keys to remove, before entries are set.
     pub remove_metadata: BTreeSet<String>,
-    /// The expected `mod_revision` of the record. With another one, the command is rejected.
+    /// The `mod_revision` that the record must have, if set.
     pub expected_mod_revision: Option<Revision>,
-    /// The owner's incarnation. The command is rejected if the record's is greater. 0 = not checked.
+    /// The owner's incarnation. The command is rejected if the record's is greater. 0 skips the check.
     pub incarnation: Incarnation,
 }
 
@@ -132,10 +131,10 @@ pub struct Update {
 pub struct Deregister {
     /// The instance's key.
     pub key: InstanceKey,
-    /// The expected `mod_revision` of the record. With another one, the command is rejected.
+    /// The `mod_revision` that the record must have, if set.
     pub expected_mod_revision: Option<Revision>,
-    /// The owner's incarnation. The command is rejected if the record's is greater. 0 = not checked.
+    /// The owner's incarnation. The command is rejected if the record's is greater. 0 skips the check.
     pub incarnation: Incarnation,
-    /// The lease that must hold the instance. If it doesn't, nothing is removed. `None` = any lease, or none.
+    /// If set, the instance is removed only if this lease holds it.
     pub lease_id: Option<LeaseId>,
 }

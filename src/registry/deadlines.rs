@@ -1,7 +1,7 @@
 //! The deadline table, which has the deadline, the TTL and the number of instances of each lease.
 //!
 //! Renewals are by far the most frequent writes, so the table is optimised for them. The state machine assigns lease
-//! ids in sequence, and the table stores 64 consecutive rows in a page. A write copies the page if an older version of
+//! ids in sequence, and the table stores 64 consecutive rows in a page. A write copies the page if an older clone of
 //! the state still shares it, so a million renewals in ascending order copy each page only once. Pages without leases
 //! are freed. The ids that callers choose can be far apart, so those leases are in a separate map.
 
@@ -15,7 +15,6 @@ use crate::model::{LeaseId, LeaseTime, Ttl};
 /// The number of rows in a page, which is the number of bits in its bitmap.
 const PAGE_ROWS: usize = 64;
 
-/// The row of one lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Row {
     /// The last instant at which the lease is certainly alive.
@@ -65,7 +64,7 @@ impl Page {
     }
 }
 
-/// Returns the number of the lease's page, and the lease's row in it.
+/// Returns the lease's page number and its row in that page.
 fn split(id: LeaseId) -> (u64, usize) {
     let rows = PAGE_ROWS as u64;
     let slot = usize::try_from(id.0 % rows).expect("a remainder by 64 is below 64");
@@ -84,7 +83,6 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    /// Returns the row of a lease, if the lease exists.
     pub(super) fn row(&self, id: LeaseId) -> Option<&Row> {
         if is_caller_chosen(id) {
             return self.caller_chosen.get(&id);
@@ -93,7 +91,6 @@ impl Deadlines {
         self.pages.get(&page)?.row(slot)
     }
 
-    /// Returns the row of a lease for writing, if the lease exists.
     pub(super) fn row_mut(&mut self, id: LeaseId) -> Option<&mut Row> {
         if is_caller_chosen(id) {
             return self.caller_chosen.get_mut(&id);
@@ -102,7 +99,6 @@ impl Deadlines {
         Arc::make_mut(self.pages.get_mut(&page)?).row_mut(slot)
     }
 
-    /// Adds the row of a new lease.
     pub(super) fn insert(&mut self, id: LeaseId, row: Row) {
         if is_caller_chosen(id) {
             self.caller_chosen.insert(id, row);
@@ -115,7 +111,6 @@ impl Deadlines {
         page.rows[slot] = row;
     }
 
-    /// Removes the row of a lease that has ended.
     pub(super) fn remove(&mut self, id: LeaseId) {
         if is_caller_chosen(id) {
             self.caller_chosen.remove(&id);
@@ -170,7 +165,6 @@ impl Deadlines {
         paged.chain(self.caller_chosen.iter().map(|(id, row)| (*id, row)))
     }
 
-    /// Returns the number of pages.
     #[cfg(test)]
     fn pages(&self) -> usize {
         self.pages.len()

@@ -34,10 +34,10 @@ impl Applier<'_> {
         Ok(Outcome::Deregistered { existed: true })
     }
 
-    /// Fences the incarnation of an instance whose record is already gone, because its lease ended. Otherwise, a
-    /// Register that was sent before this command and arrives after it could bring the record back.
+    /// Fences the incarnation of an instance whose record is already gone, because its lease expired or was revoked.
+    /// Otherwise, a Register that was sent before this command and arrives after it could bring the record back.
     ///
-    /// It only raises an existing fence, so that deregistering an instance that never existed leaves nothing behind.
+    /// Only raises an existing fence, so that deregistering an instance that never existed leaves nothing behind.
     fn fence_expired_instance(&mut self, command: &Deregister) {
         let clock = self.state.clock;
         let standing = self.state.fences.at(&command.key, clock);

@@ -1,8 +1,8 @@
-//! A heap of deadlines, which finds the lease that ends next.
+//! A heap of deadlines, which finds the lease that expires next.
 //!
 //! Every lease has an entry at its deadline or earlier. A renewal only moves the deadline later, so it doesn't touch
 //! the heap. An entry is corrected when it reaches the top: it moves to the current deadline if the lease was renewed,
-//! and is dropped if the lease has ended.
+//! and is dropped if the lease no longer exists.
 //!
 //! The results depend only on the leases, not on the history of the heap. So the heap isn't part of the state, and is
 //! rebuilt after a restart.
@@ -35,7 +35,7 @@ impl DueHeap {
         Self { heap }
     }
 
-    /// Adds an entry for a lease that is new, or that ends earlier than before.
+    /// Adds an entry for a new lease, or for one whose deadline moved earlier.
     pub(super) fn push(&mut self, deadline: LeaseTime, id: LeaseId) {
         self.heap.push(Reverse((deadline, id)));
     }
@@ -62,7 +62,6 @@ impl DueHeap {
         }
     }
 
-    /// Returns the number of entries.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.heap.len()

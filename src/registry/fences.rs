@@ -1,8 +1,8 @@
 //! Fences, which reject old incarnations at keys that have no record.
 //!
-//! A record itself rejects smaller incarnations. When it is removed, a fence remains for [`FENCE_TTL`] of lease time, so
-//! that neither an old process nor one of its delayed messages can bring the record back. A key never has both a record
-//! and a fence.
+//! A record itself rejects smaller incarnations. When the record is removed, a fence remains for [`FENCE_TTL`] of lease
+//! time, so that neither an old process nor one of its delayed messages can bring the record back. A key never has both
+//! a record and a fence.
 
 use std::time::Duration;
 
@@ -33,7 +33,6 @@ pub(super) struct Fences {
 }
 
 impl Fences {
-    /// Returns the number of fences.
     pub(super) fn len(&self) -> usize {
         self.by_key.len()
     }
@@ -44,8 +43,8 @@ impl Fences {
         (fence.until >= clock).then_some(fence.incarnation)
     }
 
-    /// Rejects all incarnations up to this one, for [`FENCE_TTL`] from `clock`. If the existing fence rejects greater ones,
-    /// the new one does, too. Beyond `limit`, the oldest fences are dropped.
+    /// Fences all incarnations up to `incarnation`, for [`FENCE_TTL`] from `clock`. Never lowers an existing fence.
+    /// Beyond `limit`, the oldest fences are dropped.
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = self
             .at(key, clock)
@@ -68,8 +67,6 @@ impl Fences {
         self.by_age.insert((fence.until, key));
     }
 
-    /// Removes the fence at a key. It isn't needed when a record exists there again, which rejects old incarnations
-    /// itself.
     pub(super) fn remove(&mut self, key: &InstanceKey) {
         if let Some(fence) = self.by_key.remove(key) {
             self.by_age.remove(&(fence.until, key.clone()));

@@ -26,7 +26,6 @@ pub(super) fn key(text: &str) -> InstanceKey {
     )
 }
 
-/// Returns an instance with this key.
 pub(super) fn spec(text: &str) -> InstanceSpec {
     InstanceSpec {
         key: key(text),
@@ -49,7 +48,6 @@ pub(super) fn spec(text: &str) -> InstanceSpec {
     }
 }
 
-/// Returns an instance with this key and incarnation.
 pub(super) fn spec_with_incarnation(text: &str, incarnation: u64) -> InstanceSpec {
     InstanceSpec {
         incarnation: Incarnation(incarnation),

@@ -1,4 +1,4 @@
-//! The instances that each lease holds, by lease id.
+//! Maps each lease id to its *holding*: the keys of the instances that belong to the lease.
 //!
 //! The state machine assigns lease ids in sequence, and a B-tree that is filled in sequence is left half empty. So the
 //! holdings are stored in pages, as in the deadline table. A page of fifteen, with its two reference counts, fills a
@@ -10,7 +10,6 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::model::{InstanceKey, LeaseId};
 
-/// The number of holdings in a page.
 const PAGE_HOLDINGS: usize = 15;
 
 /// The instances that one lease holds.
@@ -23,7 +22,6 @@ pub(super) enum Holding {
 }
 
 impl Holding {
-    /// Returns the number of instances.
     pub(super) fn len(&self) -> u32 {
         match self {
             Self::Own(_) => 1,
@@ -42,7 +40,6 @@ impl Holding {
 
 type Page = [Option<Holding>; PAGE_HOLDINGS];
 
-/// The holdings of all leases.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Holdings {
     pages: OrdMap<u64, Arc<Page>>,
@@ -50,7 +47,7 @@ pub(super) struct Holdings {
     count: usize,
 }
 
-/// Returns the number of the lease's page, and the lease's slot in it.
+/// Returns the lease's page number and its slot in that page.
 fn split(id: LeaseId) -> (u64, usize) {
     let holdings = PAGE_HOLDINGS as u64;
     let slot = usize::try_from(id.0 % holdings).expect("a remainder by 15 is below 15");
@@ -58,12 +55,10 @@ fn split(id: LeaseId) -> (u64, usize) {
 }
 
 impl Holdings {
-    /// Returns the number of leases.
     pub(super) fn len(&self) -> usize {
         self.count
     }
 
-    /// Returns the holding of a lease, if the lease exists.
     pub(super) fn get(&self, id: LeaseId) -> Option<&Holding> {
         if id >= LeaseId::FIRST_CALLER_CHOSEN {
             return self.caller_chosen.get(&id);
@@ -72,18 +67,16 @@ impl Holdings {
         self.pages.get(&number)?[slot].as_ref()
     }
 
-    /// Returns the holding of a lease for writing, if the lease exists.
     pub(super) fn get_mut(&mut self, id: LeaseId) -> Option<&mut Holding> {
         if id >= LeaseId::FIRST_CALLER_CHOSEN {
             return self.caller_chosen.get_mut(&id);
         }
         let (number, slot) = split(id);
-        // Check first, so that a page isn't copied for a lease that it doesn't contain.
+        // Check first, to avoid copying a shared page if the lease doesn't exist.
         let page = self.pages.get_mut(&number).filter(|page| page[slot].is_some())?;
         Arc::make_mut(page)[slot].as_mut()
     }
 
-    /// Adds the holding of a new lease.
     pub(super) fn insert(&mut self, id: LeaseId, holding: Holding) {
         let before = if id >= LeaseId::FIRST_CALLER_CHOSEN {
             self.caller_chosen.insert(id, holding)
@@ -95,7 +88,6 @@ impl Holdings {
         self.count += usize::from(before.is_none());
     }
 
-    /// Removes the holding of a lease that has ended, and returns it.
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<Holding> {
         let held = if id >= LeaseId::FIRST_CALLER_CHOSEN {
             self.caller_chosen.remove(&id)?
@@ -113,7 +105,7 @@ impl Holdings {
         Some(held)
     }
 
-    /// Returns the holdings of the leases that come after `after`, in the order of the lease ids.
+    /// Returns the leases with ids greater than `after`, in ascending order.
     pub(super) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &Holding)> {
         let first = after.map_or(0, |id| split(id).0);
         let paged = self.pages.range(first..).flat_map(|(number, page)| {
@@ -157,7 +149,7 @@ mod tests {
 
     #[test]
     fn page_fills_its_memory_block() {
-        // An `Arc` adds two counts.
+        // An `Arc` adds two reference counts.
         assert_eq!(size_of::<Page>() + 16, 256);
     }
 

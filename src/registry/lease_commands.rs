@@ -1,4 +1,4 @@
-//! The commands GrantLease and RevokeLease, and the functions by which other commands create and renew leases.
+//! The GrantLease and RevokeLease commands, and helpers that create and renew leases.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl Applier<'_> {
         Ok(granted(lease_id, ttl, 0))
     }
 
-    /// Ends a lease and removes its instances. It isn't an error if the lease doesn't exist.
+    /// Revokes a lease and removes its instances. It isn't an error if the lease doesn't exist.
     pub(super) fn revoke_lease(&mut self, lease_id: LeaseId) -> Outcome {
         let removed = self.end_lease(lease_id, RemoveReason::Revoked);
         Outcome::Revoked {
@@ -47,7 +47,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Adds a new lease, which ends one TTL from now unless it is renewed.
+    /// Adds a new lease, which expires one TTL from now unless it is renewed.
     pub(super) fn insert_lease(&mut self, id: LeaseId, holding: Holding, ttl: Ttl) {
         let deadline = self.state.clock.after(ttl.as_duration());
         self.state.leases.insert(id, holding, ttl, deadline);

@@ -1,7 +1,7 @@
 //! All leases, with their instances and deadlines.
 //!
-//! An *own lease* is created with one instance and ends when it no longer holds that instance. A *shared lease* is
-//! granted separately, can hold any number of instances, and stays alive without any.
+//! An *own lease* is created with one instance and is removed when it no longer holds that instance. A *shared lease*
+//! is granted separately, can hold any number of instances, and stays alive without any.
 
 use std::sync::Arc;
 
@@ -41,7 +41,6 @@ impl Leases {
         self.next_id
     }
 
-    /// Returns the number of leases.
     pub(super) fn len(&self) -> usize {
         self.holdings.len()
     }
@@ -117,7 +116,7 @@ impl Leases {
         }
     }
 
-    /// Removes an instance from a lease. An own lease ends with that.
+    /// Removes an instance from a lease. An own lease is removed with its instance.
     pub(super) fn detach(&mut self, id: LeaseId, key: &InstanceKey) {
         match self.holdings.get_mut(id) {
             Some(Holding::Own(own)) if own == key => {
@@ -138,7 +137,7 @@ impl Leases {
         }
     }
 
-    /// Returns an error unless holdings and deadline table have the same leases and counts.
+    /// Checks that `holdings` and `deadlines` have the same leases and instance counts.
     pub(super) fn check(&self) -> Result<(), String> {
         let mut rows = self.deadlines.iter();
         for (id, holding) in self.holdings.after(None) {

@@ -1,8 +1,8 @@
-//! The state machine: it applies log entries to the registry's content, and returns replies for the callers and changes
-//! for the watchers.
+//! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
-//! The content is in memory: instances, leases, fences, remembered requests, counts by service and namespace, lease
-//! time and the revision. All rules by which an entry changes it are here.
+//! The state is in memory: instances, leases, fences, remembered requests, counts by service and namespace, the
+//! revision and lease time. *Lease time* is the replicated clock that decides expiry. Each entry advances it to the
+//! entry's *stamp*, a reading of the leader's lease clock.
 //!
 //! Invariants:
 //!
@@ -11,11 +11,11 @@
 //! - `apply` can't fail. A command can be rejected, and then it has changed nothing.
 //! - Each command that changes something creates one revision. A command that changes nothing creates no revision and
 //!   no change.
-//! - The end of a lease removes all of its instances in one revision, in the order of their keys.
+//! - Expiring or revoking a lease removes all of its instances in one revision, in the order of their keys.
 //! - Each instance's lease exists, and an own lease holds exactly one instance ([`State::check_invariants`]).
 //!
 //! This module does no I/O, never waits, writes no logs, and depends on neither Raft, gRPC nor the encoding of records.
-//! Callers fill in the defaults of requests that name no hold or no id, and parsing has already validated the
+//! Callers fill in the defaults of requests that specify no lease or no id, and parsing has already validated the
 //! individual fields.
 
 mod applier;

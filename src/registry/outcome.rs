@@ -28,7 +28,7 @@ pub enum RenewalOutcome {
         /// The number of instances that the lease still has.
         instances: u32,
     },
-    /// The lease never existed, or has ended.
+    /// The lease doesn't exist; it may have expired or been revoked.
     NotFound,
 }
 
@@ -58,8 +58,8 @@ pub enum Outcome {
     },
     /// The outcome of an Update.
     Updated {
-        /// The record after the command. `None` = the command is a repeated attempt, the record of the first attempt is
-        /// no longer remembered, and the instance no longer exists.
+        /// The record after the command. `None` only for a retry whose first result was dropped to save memory and
+        /// whose instance no longer exists.
         instance: Option<Arc<Instance>>,
         /// True if the command changed the record.
         changed: bool,
@@ -83,7 +83,7 @@ pub enum Outcome {
         /// The number of the format in use.
         format: u32,
     },
-    /// The outcome of a ChangeSettings: all settings after it.
+    /// The outcome of a ChangeSettings, with the resulting settings.
     SettingsChanged(Settings),
 }
 
@@ -105,11 +105,11 @@ pub enum RegisterEffect {
 pub struct Change {
     /// The revision of the change.
     pub revision: Revision,
-    /// The record before the change. `None` = it didn't exist.
+    /// The record before the change, or `None` if it didn't exist.
     pub before: Option<Arc<Instance>>,
-    /// The record after the change. `None` = it was removed.
+    /// The record after the change, or `None` if it was removed.
     pub after: Option<Arc<Instance>>,
-    /// The reason for a removal. `None` = the record wasn't removed, or the change is coalesced.
+    /// The reason for a removal, or `None` if the record wasn't removed or the change is coalesced.
     pub reason: Option<RemoveReason>,
 }
 

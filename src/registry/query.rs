@@ -1,5 +1,5 @@
-//! Queries of one version of the state, for lists, watches and lease requests. Each query starts at its first result,
-//! and skips everything that its conditions exclude by key.
+//! Read-only queries for lists, watches and lease requests. Each query seeks to its first result and scans only the key
+//! ranges that can match.
 
 use std::{
     iter,
@@ -62,7 +62,7 @@ impl State {
         )
     }
 
-    /// Returns the records in order. The first one is at or after `from`, and after `after`.
+    /// Returns the records with keys at least `from` and greater than `after`, in key order.
     fn walk<'a>(
         &'a self,
         from: (&str, &str, &str),
@@ -155,11 +155,10 @@ impl State {
         }
     }
 
-    /// Returns the changes that lead from `older` to this version, in the order of their keys. They have this version's
-    /// revision and no reasons.
+    /// Returns the changes from `older` to this state, in key order. Each has this state's revision and no removal
+    /// reason.
     ///
-    /// Parts that the two versions share are skipped. So if one version developed from the other, the cost is
-    /// proportional to their difference.
+    /// Shared subtrees are skipped, so if this state derives from `older`, the cost is proportional to the difference.
     #[must_use]
     pub fn changes_since(&self, older: &State) -> Vec<Change> {
         let change = |before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>| Change {

@@ -1,7 +1,7 @@
 //! The commands Register and BatchRegister, which create and replace records.
 //!
-//! A Register takes over an instance that another lease holds, without waiting for the end of that lease. An own lease
-//! that loses its instance ends in the same revision. A shared lease continues without the instance. A greater
+//! A Register takes over an instance that another lease holds, without waiting for that lease to expire. An own lease
+//! that loses its instance is removed in the same revision. A shared lease continues without the instance. A greater
 //! incarnation always gets a new own lease, because its predecessor may still renew the old one.
 
 use std::sync::Arc;
@@ -27,7 +27,6 @@ enum ResolvedHold {
 }
 
 impl Applier<'_> {
-    /// Registers one instance.
     pub(super) fn register(&mut self, command: &Register) -> Result<Outcome, Rejection> {
         let spec = &command.instance;
         let key = self.state.summaries.intern(&spec.key);
@@ -210,8 +209,8 @@ impl State {
         matches!(self.leases.holding(lease_id), Some(Holding::Own(_)))
     }
 
-    /// Checks the limits for registering instances under `resolve_hold`. `records` are the current records of the instances,
-    /// whose keys differ.
+    /// Checks the limits for registering instances under `holder`. `records` has the current record of each distinct
+    /// key.
     fn check_capacity(&self, records: &[Option<&Instance>], holder: ResolvedHold) -> Result<(), Rejection> {
         let records = || records.iter().copied();
         let new = records().filter(Option::is_none).count();
@@ -222,7 +221,7 @@ impl State {
         match holder {
             ResolvedHold::KeptOwn { .. } | ResolvedHold::Permanent => Ok(()),
             ResolvedHold::NewOwn { .. } => {
-                // An own lease that ends with the takeover frees capacity for the new one.
+                // A takeover removes the previous own lease, which frees capacity for the new one.
                 let mut held_by = records().flatten().filter_map(Instance::lease_id);
                 let frees_lease = held_by.any(|id| self.is_own(id));
                 let limit = self.settings.max_leases;
@@ -246,7 +245,6 @@ impl State {
     }
 }
 
-/// Returns whether a count is above its limit.
 pub(super) fn exceeds(count: usize, limit: u64) -> bool {
     u64::try_from(count).map_or(true, |count| count > limit)
 }

@@ -1,7 +1,7 @@
 //! The reasons why the state machine rejects commands.
 //!
-//! Remembered requests contain rejections, so they are part of the state. They consist of values, and the texts are only
-//! made for people: two versions of Roster with different texts must have the same state.
+//! Remembered requests contain rejections, so rejections are part of the replicated state. They store values instead of
+//! messages, so that releases with different wording still have the same state.
 
 use super::requests::REMEMBERED_FOR;
 use crate::model::{
@@ -16,7 +16,7 @@ pub enum Rejection {
     /// The instance doesn't exist.
     #[error("instance {0} not found")]
     InstanceNotFound(InstanceKey),
-    /// The lease never existed, or has ended.
+    /// The lease doesn't exist; it may have expired or been revoked.
     #[error("lease {0} not found: it never existed, was revoked, or has expired")]
     LeaseNotFound(LeaseId),
     /// The lease exists with another TTL.
@@ -27,12 +27,12 @@ pub enum Rejection {
         /// The lease's TTL.
         ttl: Ttl,
     },
-    /// The record's last change isn't the expected one.
+    /// The record's `mod_revision` isn't the expected one.
     #[error("{key} has mod_revision {current}, not the expected one")]
     RevisionMismatch {
         /// The record's key.
         key: InstanceKey,
-        /// The record's `mod_revision`; 0 = there is no record.
+        /// The record's `mod_revision`, or 0 if there is no record.
         current: Revision,
     },
     /// A later incarnation has registered the instance, or this one has been deregistered.
@@ -46,7 +46,7 @@ pub enum Rejection {
     /// The cluster or the lease already has the maximum number of instances.
     #[error("too many instances: {} may have at most {limit}", limited(*lease_id))]
     TooManyInstances {
-        /// The lease with too many instances. `None` = the cluster has too many.
+        /// The lease that is at its limit, or `None` for the cluster-wide limit.
         lease_id: Option<LeaseId>,
         /// The maximum number of instances.
         limit: u64,
@@ -101,7 +101,7 @@ pub enum FieldProblem {
     /// The record would have this number of bytes.
     #[error("would result in a record of {0} bytes; at most {RECORD_MAX_BYTES} are allowed")]
     RecordTooLarge(u64),
-    /// The limit is lower than the current number of what it limits.
+    /// The limit is below the current usage.
     #[error("must be at least {0}, the current number")]
     BelowCurrentNumber(u64),
     /// The format is greater than the setting `format_max`.

@@ -13,8 +13,8 @@ use super::{
 };
 use crate::model::{Hold, Instance, LeaseId, LeaseTime, RequestId, Revision, Ttl};
 
-/// The lease time for which an outcome is remembered. It is longer than the 60 s that the API promises, because an
-/// attempt that arrives in time may then wait for up to 2.5 s before it is proposed.
+/// The retention period of outcomes, in lease time. It exceeds the 60 s that the API promises, because an attempt that
+/// arrives in time may wait for up to 2.5 s before it is proposed.
 pub(super) const REMEMBERED_FOR: Duration = Duration::from_secs(65);
 /// The maximum size of all records in remembered outcomes. Beyond it, the oldest records are dropped. Their requests
 /// are still remembered, so a repeated attempt changes nothing.
@@ -37,10 +37,10 @@ pub struct RememberedRequest {
     pub outcome: FirstOutcome,
 }
 
-/// The outcome of a first attempt, without the data that every other attempt contains anyway.
+/// The outcome of a first attempt, without the data that each retry carries itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirstOutcome {
-    /// A Register that took effect. The owner's fields of the record are those of the request.
+    /// A Register that took effect. The record's spec is rebuilt from the retry.
     Registered {
         /// The effect on the registry.
         effect: RegisterEffect,
@@ -57,8 +57,8 @@ pub enum FirstOutcome {
     },
     /// An Update that took effect.
     Updated {
-        /// The record after the Update. `None` = it was dropped to save memory, and a repeated attempt receives the
-        /// current one, if the instance still exists.
+        /// The record after the Update, or `None` if it was dropped to save memory. A retry then receives the current
+        /// record, if the instance still exists.
         instance: Option<Arc<Instance>>,
         /// See [`Outcome::Updated`].
         changed: bool,
@@ -80,7 +80,7 @@ pub(super) struct Requests {
     forgotten: u64,
 }
 
-/// Finds a request by its id. It follows from [`Requests`], so it isn't part of the state.
+/// An index of requests by id. It is derived from [`Requests`], so it isn't part of the state.
 #[derive(Debug, Default)]
 pub(super) struct RequestIndex(HashMap<RequestId, u64>);
 
@@ -130,8 +130,7 @@ impl Requests {
         }
     }
 
-    /// Returns the first violated invariant: the requests are in the order in which they were applied, and their ids
-    /// are unique.
+    /// Checks that the requests are in apply order and have unique ids.
     pub(super) fn check(&self, clock: LeaseTime) -> Result<(), String> {
         let mut last = LeaseTime(0);
         let mut ids = std::collections::BTreeSet::new();
@@ -356,7 +355,7 @@ mod tests {
         harness.request(request("r1", register("api/a"))).result.unwrap();
         assert!(harness.advance_to(9_000).is_empty());
         assert_eq!(harness.advance_to(9_001), [key("api/a")]);
-        // The lease has ended, and the late attempt doesn't bring the instance back.
+        // The lease has expired, and the late attempt doesn't bring the instance back.
         harness.request(request("r1", register("api/a"))).result.unwrap();
         assert_eq!(harness.instance("api/a"), None);
     }

@@ -16,7 +16,7 @@ pub struct Settings {
     pub max_instances_per_lease: u64,
     /// The maximum number of fences without a record.
     pub max_fences: u64,
-    /// The newest format that may be used. 0 = the newest one that all members support.
+    /// The newest format that may be used, or 0 for the newest one that all members support.
     pub format_max: u32,
     /// The maximum number of requests whose outcomes are remembered.
     pub max_remembered_requests: u64,
@@ -35,7 +35,7 @@ impl Default for Settings {
     }
 }
 
-/// New values for some of the [`Settings`]. `None` = unchanged.
+/// New values for some of the [`Settings`]. Fields that are `None` stay unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are those of Settings")]
 pub struct SettingsChange {
@@ -75,7 +75,7 @@ impl SettingsChange {
 pub struct Format {
     /// The format's number.
     pub number: u32,
-    /// The version of the leader that raised the format to this one; empty for the first format.
+    /// The Roster version of the leader that enabled this format; empty for the first format.
     pub version: String,
 }
 
@@ -108,8 +108,8 @@ impl Applier<'_> {
         Ok(Outcome::FormatSet { format })
     }
 
-    /// Changes settings. A limit can't be lower than the current number of what it limits, except for remembered
-    /// requests: the oldest ones are forgotten then.
+    /// Changes settings, and rejects limits below the current usage. The exception is `max_remembered_requests`:
+    /// lowering it evicts the oldest requests.
     pub(super) fn change_settings(&mut self, change: &SettingsChange) -> Result<Outcome, Rejection> {
         let state = &*self.state;
         let largest_lease = || {
@@ -142,7 +142,7 @@ impl Applier<'_> {
     }
 }
 
-/// Rejects a limit that is lower than the current number of what it limits.
+/// Rejects a limit below the current usage.
 fn at_least(field: &str, limit: Option<u64>, count: impl FnOnce() -> usize) -> Result<(), Rejection> {
     let Some(limit) = limit else { return Ok(()) };
     let count = count();

@@ -4,8 +4,8 @@
 //! remembered requests by age. Equal states have equal sequences, so nodes can compare hashes of them. Everything that
 //! can be derived from the items is left out: summaries, the instances of each lease, and the heap of deadlines.
 //!
-//! Snapshots come from the disk and from other nodes. So a state is only restored from a sequence that a state machine
-//! can have written.
+//! Snapshots come from disk and from other nodes, so restoring rejects any sequence that a state machine couldn't have
+//! written.
 
 use std::{collections::HashSet, iter, sync::Arc};
 
@@ -24,7 +24,7 @@ use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Reque
 pub struct InvalidSnapshot(pub String);
 
 /// The greatest revision that is accepted. A registry with a million revisions per second would take more than 100,000
-/// years to reach it. The limit allows for the next revisions, here and in the API's signed numbers.
+/// years to reach it. The limit leaves headroom below the API's `int64` maximum.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
 /// An item of a snapshot. The variants are in the canonical order.
@@ -32,7 +32,7 @@ const REVISION_MAX: Revision = Revision(1 << 62);
 pub enum SnapshotItem {
     /// The format of all other items. It is left out for the first format.
     Format(Format),
-    /// The parts of the state that exist only once.
+    /// The state's counters and settings.
     State {
         /// The registry's revision.
         revision: Revision,
@@ -49,7 +49,7 @@ pub enum SnapshotItem {
         lease_id: LeaseId,
         /// The duration for which the lease lives after a renewal.
         ttl: Ttl,
-        /// True for the own lease of an instance, which ends with the instance.
+        /// True if the lease belongs to a single instance and is removed with it.
         own: bool,
         /// The last instant at which the lease is certainly alive.
         deadline: LeaseTime,
@@ -105,7 +105,7 @@ impl State {
     /// Restores a state from items in canonical order.
     ///
     /// # Errors
-    /// Returns the first error of the items, or [`InvalidSnapshot`] if no state has these items.
+    /// Returns the iterator's first error, or [`InvalidSnapshot`] if the items are inconsistent.
     pub fn from_items<E>(items: impl Iterator<Item = Result<SnapshotItem, E>>) -> Result<Self, E>
     where
         E: From<InvalidSnapshot>,
@@ -146,8 +146,7 @@ struct Staged {
 /// A state that is being restored.
 struct Restore {
     state: State,
-    /// `lease_ids[i]` is the id of `leases[i]`. It is a separate list, because the lease of each instance is searched
-    /// for in it.
+    /// `lease_ids[i]` is the id of `leases[i]`. The ids are stored separately for fast binary search.
     lease_ids: Vec<LeaseId>,
     leases: Vec<Staged>,
     last_instance: Option<InstanceKey>,
@@ -317,7 +316,7 @@ impl Restore {
         ensure(self.request_ids.insert(request.id), || {
             format!("request {:?} is remembered twice", request.id)
         })?;
-        // Usually the registry still has the same record. Then both share its memory.
+        // The registry usually still has the same record, so share its allocation.
         if let Some(request) = Arc::get_mut(&mut request)
             && let FirstOutcome::Updated {
                 instance: Some(instance),

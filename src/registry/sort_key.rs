@@ -1,8 +1,8 @@
-//! Searches in the ordered maps for positions that need not be valid keys.
+//! Range bounds for the ordered maps. A bound need not be a valid key.
 //!
 //! The maps are ordered by (namespace, service, id). A search for a whole namespace, or for all services with a prefix,
-//! starts at a position that no instance can have, such as one with an empty id. The trait object `dyn Place` compares
-//! such a position with the keys of the maps.
+//! starts at a position that no instance can have, such as one with an empty id. The trait object `dyn SortKey`
+//! compares such a position with the keys of the maps.
 
 use std::{borrow::Borrow, cmp::Ordering};
 

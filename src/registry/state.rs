@@ -1,4 +1,4 @@
-//! The content of the registry.
+//! The replicated state of the registry.
 
 use std::sync::Arc;
 
@@ -7,8 +7,7 @@ use imbl::OrdMap;
 use super::{Format, Settings, fences::Fences, leases::Leases, requests::Requests, summary::Summaries};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
-/// One version of the registry's content. It consists of immutable maps that share structure, so it is cheap to clone
-/// and to keep.
+/// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     pub(super) revision: Revision,
@@ -29,7 +28,7 @@ impl State {
         self.revision
     }
 
-    /// Returns lease time, with which deadlines are compared.
+    /// Returns the current lease time.
     #[must_use]
     pub fn clock(&self) -> LeaseTime {
         self.clock

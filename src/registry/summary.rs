@@ -38,15 +38,14 @@ pub struct NamespaceSummary {
     pub instances: u32,
 }
 
-/// The counts of one service.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ServiceCounts {
     starting: u32,
     up: u32,
     draining: u32,
     down: u32,
-    /// The greatest `mod_revision` of the service's instances. `None` = the instance that had it was removed, so a
-    /// reader must search for it. The next change sets it again, because its revision is greater than all others.
+    /// The greatest `mod_revision` of the service's instances, or `None` after the newest instance was removed. Readers
+    /// then scan the instances, until the next insert or update sets the field again.
     newest: Option<Revision>,
 }
 
@@ -77,7 +76,6 @@ impl ServiceCounts {
         self.newest
     }
 
-    /// Returns the summary for readers.
     pub(super) fn summary(&self, namespace: &Namespace, service: &ServiceName, newest: Revision) -> ServiceSummary {
         ServiceSummary {
             namespace: namespace.clone(),
@@ -109,7 +107,7 @@ pub(super) struct Summaries {
 }
 
 impl Summaries {
-    /// Updates the counts after the change of one record. `None` = the record doesn't exist before or after the change.
+    /// Updates the counts for one changed record. `before` is `None` for an insert, and `after` for a removal.
     pub(super) fn change(&mut self, before: Option<&Instance>, after: Option<&Instance>) {
         let Some(key) = after.or(before).map(Instance::key) else {
             return;
@@ -194,7 +192,7 @@ impl Summaries {
             })
     }
 
-    /// Returns the names of the namespaces from this one on, in order.
+    /// Returns the namespace names in order, starting at `from`.
     pub(super) fn namespace_names<'a>(
         &'a self,
         from: Option<&Namespace>,

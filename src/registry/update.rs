@@ -12,7 +12,6 @@ use crate::model::{
 };
 
 impl Applier<'_> {
-    /// Changes some fields of a record.
     pub(super) fn update(&mut self, command: &Update) -> Result<Outcome, Rejection> {
         let key = &command.key;
         let before = self.state.instance(key).cloned();
@@ -48,8 +47,7 @@ impl Applier<'_> {
 }
 
 impl Update {
-    /// Returns the record's fields after the update. It removes before it adds, so a tag that is both removed and added
-    /// exists afterwards.
+    /// Returns the updated spec. Removals apply first, so a tag that is both removed and added is kept.
     fn applied_to(&self, before: &InstanceSpec) -> InstanceSpec {
         let Self {
             key: _,

@@ -1,4 +1,4 @@
-//! Answers Hello and Found calls on the peer port, before and after this node has joined a cluster.
+//! Serves the Hello and Bootstrap RPCs on the peer port, before and after this node has joined a cluster.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::{
 /// A function that stores a node's identity durably.
 pub(super) type StoreIdentity = dyn Fn(&ClusterIdentity) -> Result<(), String> + Send + Sync;
 
-/// Tells peers who this node is, and accepts the cluster that the first node has created.
+/// Reports this node's identity to peers, and accepts the cluster identity from the first node.
 pub(super) struct BootstrapService {
     bootstrap_state: Arc<BootstrapState>,
     store: Arc<StoreIdentity>,
@@ -34,7 +34,7 @@ impl BootstrapHandler for BootstrapService {
     fn bootstrap(&self, request: BootstrapRequest) -> BoxFuture<'static, Result<BootstrapResponse, Status>> {
         let (bootstrap_state, store) = (self.bootstrap_state.clone(), self.store.clone());
         Box::pin(async move {
-            // Storing blocks for the disk, so it must not run on Raft's threads.
+            // Storing does blocking disk I/O, so it must not run on Raft's threads.
             let taken = tokio::task::spawn_blocking(move || {
                 bootstrap_state.accept_identity(&request, |bootstrap| store(bootstrap))
             })

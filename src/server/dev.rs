@@ -17,7 +17,6 @@ use crate::{
 
 /// The default client port of the first node. The other nodes use the ports after it.
 const FIRST_CLIENT_PORT: u16 = 7400;
-/// The file in which the peer ports are stored.
 const PEER_PORTS_FILE: &str = "peer-ports";
 /// The maximum number of nodes.
 pub const DEV_NODES_MAX: usize = INITIAL_MEMBERS_MAX;
@@ -27,9 +26,9 @@ pub const DEV_NODES_MAX: usize = INITIAL_MEMBERS_MAX;
 pub struct DevOptions {
     /// The number of nodes.
     pub nodes: usize,
-    /// The data directory; `None` = a temporary directory that is deleted when the process ends.
+    /// The data directory. Defaults to a temporary directory that is deleted on exit.
     pub data_dir: Option<PathBuf>,
-    /// The first client port; 0 = any free ports.
+    /// The first client port, or 0 to pick free ports.
     pub port: u16,
     /// The log filter.
     pub log: Option<String>,

@@ -3,7 +3,7 @@
 //! A disk already counts as full while it still has space for the next snapshot, for renewals and for removals. Without
 //! a new snapshot, the log can't be purged, and the disk would stay full forever. See ADR 13.
 //!
-//! A disk that accepts writes but never finishes them ends the node, so that another node can lead.
+//! If a disk write hangs, the node exits, so that another node can lead.
 
 use std::{io, time::Duration};
 
@@ -19,13 +19,13 @@ use crate::{
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// The free space below which a disk counts as full, however small the registry is.
 const FULL_BELOW_BYTES: u64 = 96 << 20;
-/// Space that must be free besides the next snapshot and a quarter of it.
+/// The free space required in addition to 1.25 times the size of the next snapshot.
 const BESIDE_SNAPSHOT_BYTES: u64 = 32 << 20;
 /// Hysteresis: a full disk counts as full until this much more is free. `Low` begins this far above `Full`.
 const HYSTERESIS_BYTES: u64 = 32 << 20;
 /// The age at which an unfinished write is logged.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// The age at which an unfinished write counts as hung, which ends the node.
+/// The age at which an unfinished write counts as hung, which is fatal.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
 
 /// The minimum gap between two checks that counts as a pause of the process.
@@ -34,7 +34,7 @@ const PAUSED_AFTER: Duration = Duration::from_secs(3);
 /// Measures for how long this process has been running without a pause.
 ///
 /// If the process or its machine was suspended for 15 s, an unfinished write is at least 15 s old, although the disk
-/// had no time to finish it. Without this correction, all nodes of a suspended cluster would end when it is resumed.
+/// had no time to finish it. Without this correction, all nodes of a suspended cluster would exit on resume.
 struct PauseDetector {
     since: Instant,
     last: Instant,
@@ -94,7 +94,7 @@ pub(super) async fn monitor(node: Node, data: DataDir, log: LogStore, fatal: Fat
     }
 }
 
-/// Returns how much space the node has left, its reserve included. Allocates the reserve if there is enough. Blocks.
+/// Returns the free space, including the node's reserve. Allocates the reserve if `has_enough`. Blocks.
 fn free_bytes(data: &DataDir, has_enough: bool) -> io::Result<u64> {
     if has_enough && let Err(error) = data.allocate_reserve() {
         tracing::debug!(%error, "could not reserve space for the log");

@@ -27,7 +27,7 @@ pub(super) struct PortLimits {
     pub(super) connections: usize,
     /// The maximum number of HTTP/2 streams on one connection.
     pub(super) streams: u32,
-    /// The HTTP/2 flow-control window of a stream. That of a connection is twice as large.
+    /// The HTTP/2 flow-control window of a stream. The connection window is twice as large.
     pub(super) window_bytes: u32,
 }
 
@@ -53,7 +53,7 @@ const PEEK_EVERY: Duration = Duration::from_millis(20);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The pause after an accept has failed, usually because there are no file descriptors or memory left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// The minimum interval between two log messages about such failures, and between two about rejected connections.
+/// The rate limit for log messages about failed accepts and, separately, about rejected connections.
 const ACCEPT_LOG_EVERY: Duration = Duration::from_secs(5);
 /// The interval between HTTP/2 pings.
 const PING_EVERY: Duration = Duration::from_secs(10);
@@ -63,10 +63,10 @@ const PING_WITHIN: Duration = Duration::from_secs(5);
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 /// The maximum number of streams that a client has reset before the server accepted them. Limits rapid-reset attacks.
 const PENDING_RESETS_MAX: usize = 20;
-/// The time in which open connections must end when the node shuts down.
+/// The grace period for open connections at shutdown.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Serves `app` on `listener` until `stop` is cancelled. Returns when all connections have ended.
+/// Serves `app` on `listener` until `stop` is cancelled. Returns when all connections have closed.
 pub(super) async fn serve(listener: TcpListener, app: SwappableApi, limits: PortLimits, stop: CancellationToken) {
     let permits = Arc::new(Semaphore::new(limits.connections));
     let connections = TaskTracker::new();
@@ -78,7 +78,7 @@ pub(super) async fn serve(listener: TcpListener, app: SwappableApi, limits: Port
         };
         let stream = match accepted {
             Ok((stream, _)) => stream,
-            // The runtime is shutting down, which also ends this task.
+            // The runtime is shutting down and will drop this task.
             Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => std::future::pending().await,
             Err(error) => {
                 if logged.is_none_or(|at| at.elapsed() > ACCEPT_LOG_EVERY) {
@@ -146,7 +146,7 @@ async fn serve_connection(
         ended = connection.as_mut() => return ended,
         () = stop.cancelled() => connection.as_mut().graceful_shutdown(),
     }
-    // Cut off clients that don't read the end of their streams in time.
+    // Drop the connection if the client doesn't drain its streams in time.
     tokio::time::timeout(CLOSE_WITHIN, connection).await.unwrap_or(Ok(()))
 }
 

@@ -29,11 +29,11 @@ use crate::{
 /// The maximum number of threads for Raft and the peer port. Raft does most of its work sequentially, so more threads
 /// would only wake each other.
 const RAFT_THREADS_MAX: usize = 2;
-/// The number of processors for each of these threads. The API's threads use the remaining processors.
+/// The number of processors per Raft thread. The API's threads use the remaining processors.
 const PROCESSORS_PER_RAFT_THREAD: usize = 4;
 /// The maximum time that a runtime may take to stop.
 const RUNTIME_STOP_MAX: Duration = Duration::from_secs(1);
-/// The maximum duration of an orderly shutdown. With the time for the runtimes, it stays below 10 s.
+/// The timeout of a graceful shutdown. Together with stopping both runtimes, shutdown takes less than 10 s.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(7);
 
 /// The options of `roster server`.
@@ -87,7 +87,7 @@ pub enum ServerError {
     /// Raft could not start from the stored state.
     #[error(transparent)]
     Raft(#[from] crate::raft::StartError),
-    /// The running node met an error after which it must stop.
+    /// The running node hit a fatal error.
     #[error("the node stopped: {0}")]
     Fatal(String),
 }
@@ -123,7 +123,6 @@ pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     result
 }
 
-/// The runtimes of the process.
 struct Runtimes {
     api: Runtime,
     raft: Runtime,
@@ -156,7 +155,7 @@ impl Runtimes {
 }
 
 async fn run_node(config: &Config, runtimes: &Runtimes) -> Result<(), ServerError> {
-    // Install the handlers first, so that a signal during the start also ends the node in order.
+    // Install the handlers first, so that a signal during startup also causes a clean exit.
     let mut signals = Signals::new()?;
     let listeners = Listeners::bind(config).await?;
     tracing::info!(

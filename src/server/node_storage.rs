@@ -20,7 +20,7 @@ pub(super) struct NodeStorage {
     pub(super) snapshots: SnapshotStore,
     pub(super) identity: Option<Identity>,
     pub(super) fatal: Fatal,
-    /// Whether the log has begun. If not, the node is new, even if it already has an identity.
+    /// Whether the log is initialized. If not, the node is new, even if it already has an identity.
     pub(super) has_log: bool,
 }
 
@@ -53,7 +53,7 @@ impl NodeStorage {
         };
         if let Err(OpenError::DiskFull { .. }) = log {
             // This deletes half-written snapshots, which may be what fills the disk. The log is opened first, because
-            // data of a newer version must not be changed.
+            // data written by a newer release must not be changed.
             SnapshotStore::open(&data)?;
         }
         let log = log?;

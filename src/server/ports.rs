@@ -113,7 +113,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// The two ports of a node while they are served. Until the node has joined its cluster, calls on the client port fail
-/// with `NOT_READY`, and the peer port only says who this node is.
+/// with `NOT_READY`, and the peer port serves only the bootstrap RPCs.
 pub(super) struct Ports {
     pub(super) clients: SwappableApi,
     pub(super) peers: PeerService,

@@ -33,7 +33,6 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum time that a restarting node waits for its peers to say which cluster they belong to.
 const CHECK_MEMBERS_MAX: Duration = Duration::from_secs(2);
 
-/// A running node.
 pub(super) struct RunningNode {
     node: Node,
     raft: Raft,
@@ -182,12 +181,12 @@ impl RunningNode {
         let _ready = ready.wait_for(|ready| *ready).await;
     }
 
-    /// Returns a channel that contains the reason as soon as the node must stop.
+    /// Returns a channel that receives the message of a fatal error.
     pub(super) fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.raft.fatal()
     }
 
-    /// Ends streams and connections, stops Raft and closes the log. With `transfer_leadership`, it first transfers the
+    /// Closes streams and connections, stops Raft and closes the log. With `transfer_leadership`, first transfers the
     /// leadership, which is useless if the whole cluster stops.
     pub(super) async fn shut_down(self, transfer_leadership: bool) {
         if transfer_leadership {

@@ -12,14 +12,14 @@ use crate::{node::Node, raft::Fatal, telemetry};
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The stall after which the leadership is transferred. Normally, the proposer's loop runs at least every 100 ms.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
-/// The stall after which the process ends.
+/// The stall after which the process exits.
 const EXIT_AFTER: Duration = Duration::from_secs(10);
-/// The maximum time for an orderly end. After that, the process is aborted.
+/// The maximum time for a graceful exit. After that, the process is aborted.
 const END_MAX: Duration = Duration::from_secs(5);
-/// The maximum duration of a transfer.
+/// The timeout of a leadership transfer.
 const TRANSFER_MAX: Duration = Duration::from_secs(1);
 
-/// Measures for how long a counter has stood still while this process ran.
+/// Measures how long a counter hasn't advanced, excluding pauses of the process.
 struct Stall {
     turns: u64,
     looked: Instant,
@@ -75,7 +75,7 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
         }
     }
     fatal.end(format!("the API's threads were stuck for {} s", EXIT_AFTER.as_secs()));
-    // The main thread ends the process, unless it is stuck as well.
+    // The main thread now exits the process. Abort if that thread is stuck as well.
     tokio::time::sleep(END_MAX).await;
     telemetry::flush();
     std::process::abort();

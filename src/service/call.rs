@@ -27,7 +27,7 @@ use crate::{
 
 /// The maximum time that a call waits for a quorum, whatever its deadline.
 pub(super) const CALL_MAX: Duration = Duration::from_secs(5);
-/// The time after which a stream ends if its client reads nothing. Otherwise its messages could stay in memory forever.
+/// The time after which a stream is closed if its client reads nothing, to free the buffered messages.
 const STALLED_MAX: Duration = Duration::from_secs(300);
 /// The maximum margin between the node's deadline and the caller's. The margin is a tenth of the caller's timeout. It
 /// leaves time for the response, so that the caller learns why a call failed.
@@ -61,12 +61,11 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     }
 }
 
-/// The freshness of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Freshness {
     /// The response reflects every write that was acknowledged before the request arrived.
     Linearizable,
-    /// The response comes from the node's own state, which is at most this old; `None` = unknown.
+    /// The response comes from the node's own state. Holds an upper bound on the state's age, if known.
     Stale(Option<Duration>),
 }
 
@@ -96,7 +95,7 @@ pub(super) fn header(node: &Node, revision: Revision, freshness: Freshness) -> H
     }
 }
 
-/// Returns a version of the registry that is as fresh as `options` require.
+/// Returns a view of the registry that is as fresh as `options` require.
 pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<Read, Status> {
     node.read(options, deadline)
         .await
@@ -140,7 +139,7 @@ pub(super) enum SendError {
     Stalled,
 }
 
-/// Returns the error for a client that has read nothing for [`STALLED_MAX`]. The client gets it if it ever reads again.
+/// Returns the error that closes a stream whose client has read nothing for [`STALLED_MAX`].
 pub(super) fn stalled(stream: &str) -> ApiError {
     let seconds = STALLED_MAX.as_secs();
     let mut detail = ApiError::new(
@@ -190,8 +189,8 @@ impl<T> ResponseSender<T> {
         self.sender.closed().await;
     }
 
-    /// Sets the status of the stream. The client gets it after all messages, once every clone of this sender is
-    /// dropped. Only the first call has an effect. It needs no buffer space, so it never waits for the client.
+    /// Sets the stream's final status, which is sent after all messages, once every clone of this sender is
+    /// dropped. Only the first call has an effect. Never blocks, because the status needs no buffer space.
     pub(super) fn end_with(&self, status: Status) {
         self.end
             .lock()

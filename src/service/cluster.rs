@@ -33,7 +33,7 @@ impl ClusterService {
     }
 
     fn header(&self) -> Option<v1::Header> {
-        // Read the age first. What is applied in between can then only make it too high.
+        // Read the age before the revision, so that a concurrent apply can only overestimate the age.
         let freshness = Freshness::Stale(self.node.age());
         Some(header(&self.node, self.node.revision(), freshness).to_proto())
     }

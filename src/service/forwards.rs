@@ -1,5 +1,5 @@
 //! Answers the requests that other nodes forward for their clients: writes, renewals and read indexes if this node
-//! leads, and pages of the versions that it has pinned.
+//! leads, and later pages of the lists that this node has pinned.
 
 use futures_util::future::BoxFuture;
 use tonic::Status;

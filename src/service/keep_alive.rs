@@ -27,7 +27,7 @@ use crate::{
 const IN_FLIGHT_MAX: usize = 64;
 /// The number of lease ids in unanswered requests at which a stream stops reading further requests.
 const IDS_IN_FLIGHT_MAX: usize = 2 * RENEWAL_IDS_MAX;
-/// The maximum number of response batches that a stream buffers. A batch ends once it answers [`RENEWAL_IDS_MAX`] ids.
+/// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const BATCHES_WAITING_MAX: usize = 2;
 
 /// Renews leases and returns a result for each of them. Renewals that aren't confirmed by the deadline are unconfirmed.
@@ -50,7 +50,7 @@ async fn renew_valid(node: &Node, renew: &Renew) -> Result<(Revision, Vec<Renewe
     node.renew(ids).await
 }
 
-/// Builds the response. Leases without a result in `renew_valid` are unconfirmed.
+/// Builds the response. Leases without a result in `renewed` are unconfirmed.
 fn response(node: &Node, renew: &Renew, revision: Revision, renewed: Vec<Renewed>) -> raw::RenewResponse {
     let mut renewed = renewed.into_iter();
     let mut shortest = None;
@@ -164,7 +164,7 @@ async fn next_batch<T>(stream: &mut (impl Stream<Item = (usize, T)> + Unpin)) ->
     (!all.is_empty()).then_some(all)
 }
 
-/// Renews leases for a stream. Overload doesn't end the stream: the renewals are reported as unconfirmed.
+/// Renews leases for a stream. Overload doesn't close the stream: the renewals are reported as unconfirmed.
 async fn renew_for_stream(node: &Node, wanted: Renew) -> Result<raw::RenewResponse, Status> {
     match renew_valid(node, &wanted).await {
         Ok((revision, renewed)) => Ok(response(node, &wanted, revision, renewed)),

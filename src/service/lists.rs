@@ -34,7 +34,7 @@ pub(super) trait PagedRead: Message + Default {
     fn read(&self, node: &Node, deadline: Instant) -> impl Future<Output = Result<Self::Response, PageError>> + Send;
 }
 
-/// Answers a client's request, from this node or from the one that has pinned the list's version.
+/// Answers a client's request, from this node or from the one that has pinned the list's state.
 pub(super) async fn serve<R: PagedRead>(node: &Node, request: Request<R>) -> Result<Response<R::Response>, Status> {
     let deadline = deadline(request.metadata());
     match request.get_ref().read(node, deadline).await {
@@ -69,7 +69,7 @@ pub(super) async fn serve_forwarded(node: Node, request: ForwardPageRequest) -> 
         v1::ListNamespacesRequest::METHOD => read::<v1::ListNamespacesRequest>(&node, &request).await,
         v1::GetLeaseRequest::METHOD => read::<v1::GetLeaseRequest>(&node, &request).await,
         v1::ListLeasesRequest::METHOD => read::<v1::ListLeasesRequest>(&node, &request).await,
-        // A newer version added the method, so this node can't have pinned a page of it.
+        // A newer release added the method, so this node can't have issued the page token.
         _ => Err(page_expired()),
     }
 }

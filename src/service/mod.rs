@@ -8,14 +8,14 @@
 //! - They validate all fields of a request before they act on it ([`crate::wire::request`]).
 //! - Each response has a header and stays below the message size limit.
 //! - Each error is a row of the table in `status`. The error of a write says whether the write may have been applied.
-//! - A stream uses a bounded amount of memory, even if its client doesn't read. It ends when the node stops.
+//! - A stream uses a bounded amount of memory, even if its client doesn't read. It closes when the node stops.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `api` | the entry point, which selects the service for a call |
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
 //! | `watch`, `keep_alive` | long-lived streams |
-//! | `lists`, `paging` | pages of a list, all from one version of the registry |
+//! | `lists`, `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
 //! | `forwards` | requests that other nodes forward to this one |

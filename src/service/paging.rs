@@ -1,8 +1,8 @@
-//! Pages of a list, all from one version of the registry.
+//! Pagination: all pages of a list are read at one revision.
 //!
-//! The first page is as fresh as the caller requires. If there are more pages, the node pins the version and returns a
-//! page token that names it. Later pages come from the pinned version, whatever has changed since. A node that receives
-//! a page token of another node forwards the request to that node, which never forwards it again. If the version is no
+//! The first page is as fresh as the caller requires. If there are more pages, the node pins the state and returns a
+//! page token that names it. Later pages come from the pinned state, whatever has changed since. A node that receives
+//! a page token of another node forwards the request to that node, which never forwards it again. If the state is no
 //! longer pinned, the call fails with `PAGE_EXPIRED`, and the client has to start the list again.
 
 use std::{sync::Arc, time::Duration};
@@ -45,7 +45,7 @@ const SEARCH_IN_PLACE_MAX: usize = 20_000;
 /// The reason why this node doesn't return a page.
 #[derive(Debug)]
 pub(super) enum PageError {
-    /// Another node has pinned the list's version.
+    /// Another node has pinned the list's state.
     PinnedBy(NodeId),
     Failed(Status),
 }
@@ -62,18 +62,18 @@ impl From<FieldErrors> for PageError {
     }
 }
 
-/// The version of the registry that a page is read from.
+/// The state of the registry that a page is read from.
 #[derive(Clone, Debug)]
 pub(super) struct PageVersion {
     pub(super) state: State,
     freshness: Freshness,
-    /// The number of the version's pin, if the version is pinned already.
+    /// The number of the state's pin, if the state is pinned already.
     pin: Option<u64>,
     /// The last element of the previous page.
     pub(super) after: Option<After>,
 }
 
-/// Finds the version that a page is read from.
+/// Finds the state that a page is read from.
 pub(super) async fn open_page(
     node: &Node,
     page: &Page,
@@ -100,11 +100,11 @@ pub(super) async fn open_page(
     let state = node
         .pinned(token.pin_id)
         .map_err(|error| error_status(error, CallKind::Read))?;
-    // Pin numbers start again when the process restarts. The revision detects a version of the previous process.
+    // Pin numbers are reused after a restart. Comparing revisions detects a token from the previous process.
     if state.revision() != token.revision {
         return Err(page_expired().into());
     }
-    // A list counts as fresh as its first page. The age of a stale version isn't tracked while it is pinned.
+    // Later pages inherit the first page's consistency. The age of a pinned state isn't tracked.
     let freshness = match options.consistency {
         Consistency::Linearizable => Freshness::Linearizable,
         Consistency::Stale { .. } => Freshness::Stale(None),
@@ -122,8 +122,8 @@ impl PageVersion {
         header(node, self.state.revision(), self.freshness)
     }
 
-    /// Returns the token of the page after `last`, and pins the version for it. Without `last`, the list is complete:
-    /// unpins the version and returns `""`.
+    /// Returns the token of the page after `last`, and pins the state for it. Without `last`, the list is complete:
+    /// unpins the state and returns `""`.
     pub(super) fn next_token(&self, node: &Node, page: &Page, last: Option<After>) -> String {
         let Some(after) = last else {
             if let Some(number) = self.pin {
@@ -143,7 +143,7 @@ impl PageVersion {
     }
 }
 
-/// Requests a page from the node that has pinned its version. If that fails, the client has to start the list again.
+/// Requests a page from the node that has pinned its state. If that fails, the client has to start the list again.
 pub(super) async fn forward_page<R: Message + Default>(
     node: &Node,
     to: NodeId,
@@ -153,7 +153,7 @@ pub(super) async fn forward_page<R: Message + Default>(
     let timeout: Duration = deadline.saturating_duration_since(Instant::now());
     match node.peers().forward_page(to, request, timeout).await {
         Ok(answer) => R::decode(Bytes::from(answer.response)).map_err(|_garbled| page_expired()),
-        // An error with details is about the list, so it is the response. Any other error is about the other node.
+        // Pass API errors on to the client. Any other error means that the other node is unavailable.
         Err(PeerError::Remote(status)) if ApiError::from_status(&status).is_some() => Err(status),
         Err(_away) => Err(page_expired()),
     }

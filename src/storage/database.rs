@@ -82,7 +82,7 @@ fn options(write_buffer_bytes: usize) -> Options {
     options.set_max_background_jobs(2);
 
     let buffer = u64::try_from(write_buffer_bytes).unwrap_or(u64::MAX);
-    // The few bytes of the markers would keep all old write-ahead logs alive. Above this size, they are flushed too.
+    // Unflushed markers would keep all old write-ahead logs alive. Above this size, RocksDB flushes the markers.
     options.set_max_total_wal_size(buffer.saturating_mul(WAL_MAX_BUFFERS));
     options.set_bytes_per_sync(TABLE_SYNC_EVERY_BYTES);
     options.set_max_manifest_file_size(MANIFEST_MAX_BYTES);
@@ -115,7 +115,7 @@ fn table_options(options: &mut Options, write_buffer_bytes: usize) {
 
 impl Database {
     /// Opens the database in a directory. If there is none, creates it unless `must_exist` is set. `torn` is the
-    /// location at which the write-ahead log breaks off. The error names it if RocksDB rejects the log.
+    /// location of the write-ahead log's torn tail. The error includes this location if RocksDB rejects the log.
     pub(super) fn open(
         path: &Path,
         write_buffer_bytes: usize,
@@ -142,7 +142,6 @@ impl Database {
         }
     }
 
-    /// Reads all markers.
     pub(super) fn markers(&self) -> Result<Markers, StorageError> {
         let mut markers = Markers::default();
         for marker in Marker::ALL {
@@ -328,14 +327,12 @@ impl Records<'_> {
 }
 
 impl Batch<'_> {
-    /// Adds a record.
     pub(super) fn put(&mut self, record: &Record) {
         let key = record::log_key(record.index);
         record::encode(&mut self.value, &key, &record.bytes);
         self.batch.put_cf(self.log, key, &self.value);
     }
 
-    /// Deletes a range of records.
     pub(super) fn delete(&mut self, range: &Range<u64>) {
         if !range.is_empty() {
             self.batch

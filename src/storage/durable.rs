@@ -37,7 +37,6 @@ pub(super) fn write_atomically(directory: &Path, name: &str, content: &[u8]) -> 
     sync_directory(directory)
 }
 
-/// Removes a file if it exists.
 pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,4 +1,4 @@
-//! Errors of opening and using the storage.
+//! Errors from opening and using the storage.
 
 use std::{error::Error, fmt, io, path::Path, path::PathBuf, sync::Arc};
 
@@ -33,7 +33,7 @@ impl fmt::Display for Corruption {
 
 impl Error for Corruption {}
 
-/// An error of opening a data directory, a log or a snapshot directory. The message names the path and, where possible,
+/// An error from opening a data directory, log or snapshot directory. The message names the path and, where possible,
 /// a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -44,14 +44,14 @@ pub enum OpenError {
         path: PathBuf,
         /// The attempted action, such as "create" or "write to".
         action: &'static str,
-        /// The error of the operating system.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
     /// The path exists, but isn't a directory.
     #[error("{} is not a directory: choose a directory, or a path that doesn't exist yet", path.display())]
     NotADirectory {
-        /// The path.
+        /// The path that should be a directory.
         path: PathBuf,
     },
     /// The file system is read-only.
@@ -59,7 +59,7 @@ pub enum OpenError {
     ReadOnly {
         /// The path that can't be written.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The error from the operating system.
         #[source]
         source: io::Error,
     },
@@ -68,7 +68,7 @@ pub enum OpenError {
     DiskFull {
         /// The path that can't be written.
         path: PathBuf,
-        /// The error of the file system or the database.
+        /// The error from the file system or the database.
         #[source]
         source: Arc<dyn Error + Send + Sync>,
     },
@@ -142,7 +142,7 @@ impl From<StorageError> for OpenError {
     }
 }
 
-/// An error of an open store. The node must stop after it, because writes that were under way may or may not be on
+/// An error from an open store. The node must stop afterwards, because in-flight writes may or may not be on
 /// disk. The exceptions are [`StorageError::Order`], [`StorageError::Misused`] and [`StorageError::DamagedSnapshot`].
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {

@@ -1,7 +1,7 @@
 //! Recovery of the log from a full disk.
 //!
-//! After a write has failed for lack of space, RocksDB rejects all writes until the database is reopened. Nothing of
-//! the failed batch was confirmed. So the writer waits for space, reopens the database as after a crash, and writes the
+//! After a write has failed for lack of space, RocksDB rejects all writes until the database is reopened. No write in
+//! the failed batch was acknowledged. The writer waits for space, reopens the database as after a crash, and writes the
 //! same batch once more.
 
 use std::{
@@ -23,7 +23,7 @@ use super::{
 const NEEDED_BYTES: u64 = 16 << 20;
 /// The interval at which the writer checks for space.
 const SPACE_CHECK_EVERY: Duration = Duration::from_millis(250);
-/// The interval at which it checks whether all reads that use the old database have ended.
+/// The interval at which the writer checks whether all reads that use the old database have completed.
 const READS_CHECK_EVERY: Duration = Duration::from_millis(1);
 
 /// The location and settings of the log's database.
@@ -91,7 +91,7 @@ impl Shared {
         recovered
     }
 
-    /// Ends the recovery once the batch is written, or has failed for another reason.
+    /// Completes the recovery once the batch is written, or has failed for another reason.
     pub(super) fn end_recovery(&self) {
         let mut inner = self.lock();
         inner.waits_for_space = false;

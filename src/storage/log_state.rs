@@ -19,7 +19,7 @@ const RECORD_OVERHEAD_BYTES: usize = 64;
 #[derive(Debug)]
 struct TailRecord {
     record: Record,
-    /// The write that puts the record on disk.
+    /// The sequence number of the write that puts the record on disk.
     sequence: u64,
 }
 
@@ -74,7 +74,7 @@ impl LogState {
         self.durable
     }
 
-    /// Appends records, which write `sequence` puts on disk. Returns whether this moved the start of the log. An empty
+    /// Appends the records of write number `sequence`. Returns whether this moved the start of the log. An empty
     /// log from which nothing was purged may start at any index.
     ///
     /// # Errors

@@ -12,13 +12,13 @@ use super::{
 };
 
 /// A log of opaque records, with markers. Writes are readable immediately, and reach the disk in the order of the
-/// calls. `done` is called once a write has been synced. After a failed write, nothing is confirmed any more. The
+/// calls. `done` is called once a write has been synced. After a failed write, no later write succeeds. The
 /// methods of the same names in [`LogStore`] describe the details.
 pub trait LogStorage: Debug + Send + Sync + 'static {
     /// Appends records. Without records, `done` is called once all earlier writes are on disk.
     fn append(&self, records: Vec<Record>, done: Done);
 
-    /// Writes a marker. Without `done`, it isn't synced until the next write that is.
+    /// Writes a marker. Without `done`, the marker becomes durable only with the next synced write.
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>);
 
     /// Returns the latest value of a marker, whether it is on disk or not.
@@ -36,7 +36,7 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// The store is stopped or closed.
     fn purge_through(&self, index: u64, purged_marker: Bytes) -> Result<(), StorageError>;
 
-    /// Returns the records of a range, up to `max_bytes`, but at least one if there is any. May block for the disk.
+    /// Returns the records of a range, up to `max_bytes`, but at least one if there is any. May block on disk I/O.
     ///
     /// # Errors
     /// The store is stopped or closed, or a record is damaged.

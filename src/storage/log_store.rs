@@ -27,7 +27,7 @@ use super::{
 };
 
 const DIRECTORY: &str = "log";
-/// The file that shows that a log exists. If the log is missing nevertheless, it isn't silently created anew.
+/// The file that records that a log was created, so that a lost log isn't silently recreated.
 ///
 /// ```text
 /// roster log 1
@@ -64,7 +64,7 @@ impl Default for LogLimits {
     }
 }
 
-/// The writes that the disk hasn't finished.
+/// The backlog of pending writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pressure {
     /// The number of operations that wait to be written.
@@ -105,11 +105,11 @@ impl LogStore {
     /// which takes about a second per GB.
     ///
     /// `on_fatal` is called once, at the first failed write or sync or the first damaged record. After that, every
-    /// operation returns [`StorageError::Stopped`], and the process must end. A full disk is not a failure: writes wait
+    /// operation returns [`StorageError::Stopped`], and the process must exit. A full disk isn't a failure: writes wait
     /// for space.
     ///
     /// # Errors
-    /// [`OpenError::InvalidSnapshot`] with the location, if anything but the torn tail of the write-ahead log is damaged.
+    /// [`OpenError::InvalidSnapshot`] with the location, if anything but the write-ahead log's torn tail is damaged.
     pub fn open(
         data_dir: &DataDir,
         on_fatal: impl Fn(StorageError) + Send + Sync + 'static,
@@ -193,7 +193,7 @@ impl LogStore {
     }
 
     /// Writes a marker, in order with all other writes. With `done`, the marker is written and synced immediately, and
-    /// `done` is called after that. Without it, the marker isn't synced until the next write that is, so a crash may
+    /// `done` is called after that. Otherwise, the marker waits for the next synced write, so a crash may
     /// lose it. [`Marker::Purged`] is rejected, because only [`LogStore::purge_through`] may write it.
     pub fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
         let mut inner = self.lock_with_queue_space();
@@ -281,11 +281,11 @@ impl LogStore {
     }
 
     /// Returns the records of a range in order, starting with the first one that exists. Returns as many as fit into
-    /// `max_bytes`, but at least one if there is any. Blocks for the disk if the records aren't all in memory.
+    /// `max_bytes`, but at least one if there is any. Blocks on disk I/O if the records aren't all in memory.
     /// Asynchronous callers should first try [`LogStore::read_recent`], and call this on a thread for blocking work.
     ///
     /// # Errors
-    /// The store is stopped or closed. [`StorageError::InvalidSnapshot`] for a damaged record, which also stops the store.
+    /// The store is stopped or closed. [`StorageError::InvalidSnapshot`] for a damaged record, which stops the store.
     pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError> {
         let shared = &self.owner.shared;
         let database;
@@ -356,7 +356,7 @@ impl LogStore {
         inner.syncs_before + open.map_or(0, |database| database.sync_count())
     }
 
-    /// Returns the writes that the disk hasn't finished. This shows whether it is slow or hangs.
+    /// Returns the backlog of pending writes, which shows whether the disk is slow or stalled.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let inner = self.owner.shared.lock();
@@ -400,12 +400,12 @@ impl LogStore {
 impl Owner {
     fn end(&self) {
         self.shared.close();
-        // If a callback drops the last handle, the writer thread can't wait for itself. It ends after the callback.
+        // If a callback drops the last handle, the writer thread can't join itself. It exits after the callback.
         if thread::current().id() == self.writer_id {
             return;
         }
         let mut writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
-        // Panics of `done` are caught and stop the store. So this was a panic of `on_fatal`, which should have ended
+        // Panics of `done` are caught and stop the store. Only `on_fatal` can panic here, and it should have exited
         // the process.
         if writer.take().is_some_and(|writer| writer.join().is_err()) {
             tracing::error!("log writer panicked while reporting a failure");
@@ -463,7 +463,7 @@ fn check_format(path: &Path) -> Result<bool, OpenError> {
     }
 }
 
-/// Checks the write-ahead logs. Returns the location at which the newest one breaks off, if it does.
+/// Checks the write-ahead logs. Returns the location of the newest log's torn tail, if any.
 fn inspect(path: &Path, must_exist: bool) -> Result<Option<String>, OpenError> {
     let exists = path
         .try_exists()

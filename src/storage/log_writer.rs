@@ -1,5 +1,5 @@
 //! The thread that writes the log. It combines the waiting operations into one batch, which it writes and syncs once.
-//! Then it confirms the operations in their original order. It stops after a failed write, unless the disk is full.
+//! Then it runs the operations' callbacks in order. It stops after a failed write, unless the disk is full.
 
 use std::{
     collections::VecDeque,
@@ -30,7 +30,7 @@ const DEFERRED_MAX_OPERATIONS: usize = 64;
 const DEFERRED_MAX_WAIT: Duration = Duration::from_millis(40);
 /// The number of written bytes after which purged records are deleted.
 pub(super) const DELETE_EVERY_BYTES: usize = 16 << 20;
-/// The size that an operation counts in addition to its bytes.
+/// The overhead that is added to each operation's size for the queue and batch limits.
 const OPERATION_OVERHEAD_BYTES: usize = 64;
 
 /// A callback that receives the outcome of a write after the sync. It runs on the writer thread, and later writes wait
@@ -138,7 +138,7 @@ pub(super) struct Inner {
     pub(super) failed: Option<StorageError>,
     /// True once the store is closing. Waiting operations are still written, but new ones are rejected.
     pub(super) closing: bool,
-    /// `None` once the store is closed, and while the database is reopened after the disk was full.
+    /// The database. Absent once the store is closed, and while it is being reopened after a full disk.
     pub(super) database: Option<Arc<Database>>,
     /// The number of syncs of databases that have been closed.
     pub(super) syncs_before: u64,
@@ -163,7 +163,7 @@ enum WriterState {
     Running,
     /// The thread wakes up in time for operations that need no sync. It must be woken for others.
     TimedWait,
-    /// It must be woken for every operation.
+    /// The thread waits without a timeout, and must be woken for every operation.
     QueuedOperation,
 }
 
@@ -206,7 +206,6 @@ impl Inner {
         }
     }
 
-    /// Returns the sequence number of the next operation.
     pub(super) fn next_sequence(&self) -> u64 {
         self.sequence + 1
     }
@@ -215,7 +214,7 @@ impl Inner {
         (self.queue.len(), self.queued_bytes)
     }
 
-    /// Returns the time since which the oldest write that needs a sync has been unfinished. Time without free space
+    /// Returns the start time of the oldest pending write that needs a sync. Time spent waiting for disk space
     /// doesn't count.
     pub(super) fn oldest(&self) -> Option<Instant> {
         if self.waits_for_space {
@@ -404,7 +403,7 @@ impl Shared {
         inner
     }
 
-    /// Writes one batch. Returns false if there won't be another.
+    /// Writes one batch. Returns false if the writer thread must exit.
     fn write_next(&self, location: &DatabaseLocation) -> bool {
         let (batch, last, wanted) = {
             let mut inner = self.wait_until_due();

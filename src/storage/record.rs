@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The checksum is CRC-32C over format, key and bytes, so it also detects a value under the wrong key. RocksDB has its
-//! own checksums for blocks. This one also covers the path between this module and the blocks.
+//! own checksums for blocks. This checksum also detects corruption before the data reaches a block.
 
 use bytes::Bytes;
 
@@ -39,7 +39,7 @@ pub enum Marker {
     Committed,
     /// The last purged record. Only `purge_through` writes it.
     Purged,
-    /// The last record that this node has acknowledged to another node.
+    /// The last committed record that each peer has acknowledged to this node.
     Acknowledged,
 }
 

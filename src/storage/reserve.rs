@@ -17,13 +17,13 @@ const RESERVE_BYTES: u64 = 32 << 20;
 const MIN_FREE_BYTES: u64 = 128 << 20;
 
 impl DataDir {
-    /// Returns how much space the reserve holds; 0 if there is none.
+    /// Returns the size of the reserve in bytes, or 0 if there is no reserve.
     #[must_use]
     pub fn reserve_bytes(&self) -> u64 {
         fs::metadata(self.reserve()).map_or(0, |found| found.blocks() * 512)
     }
 
-    /// Allocates the reserve if it doesn't exist and the disk has plenty of space. Blocks for the disk.
+    /// Allocates the reserve if it doesn't exist and the disk has plenty of space. Blocks on disk I/O.
     ///
     /// # Errors
     /// The file system can't allocate the file. Some don't support this at all.
@@ -38,7 +38,6 @@ impl DataDir {
         allocated.or_else(|error| durable::remove_if_exists(&path).and(Err(error.into())))
     }
 
-    /// Gives the reserved space back to the disk.
     pub(super) fn release_reserve(&self) {
         match durable::remove_if_exists(&self.reserve()) {
             Ok(()) => {}

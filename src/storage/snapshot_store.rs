@@ -1,4 +1,4 @@
-//! The snapshots of a node. Only the one with the greatest log index counts, and older ones are deleted once it is
+//! The snapshots of a node. Only the one with the greatest log index is used. Older ones are deleted once it is
 //! durable.
 //!
 //! ```text
@@ -37,7 +37,7 @@ const WRITE_BYTES: usize = 256 << 10;
 const FREE_STEP_BYTES: u64 = 4 << 20;
 const FREE_STEP_PAUSE: Duration = Duration::from_millis(5);
 
-/// The snapshots in a data directory. Clones are handles to the same store. All methods block for the disk.
+/// The snapshots in a data directory. Clones are handles to the same store. All methods block on disk I/O.
 #[derive(Clone, Debug)]
 pub struct SnapshotStore {
     inner: Arc<Inner>,
@@ -58,8 +58,8 @@ impl SnapshotStore {
     /// valid footer, older snapshots.
     ///
     /// # Errors
-    /// [`OpenError::InvalidSnapshot`] if the latest snapshot has no footer that matches its length. The checksum is verified
-    /// when the snapshot is read.
+    /// [`OpenError::InvalidSnapshot`] if the latest snapshot has no footer that matches its length. The checksum is
+    /// verified when the snapshot is read.
     pub fn open(data_dir: &DataDir) -> Result<Self, OpenError> {
         let directory = data_dir.path().join(DIRECTORY);
         if !directory
@@ -193,7 +193,7 @@ struct Partial {
     id: String,
     index: u64,
     path: PathBuf,
-    /// `None` once the commit has started.
+    /// The open file. `commit` takes it.
     file: Option<BufWriter<File>>,
 }
 
@@ -263,7 +263,7 @@ impl Partial {
     }
 }
 
-/// Frees the space of a deleted file in small steps. While a file system frees a hundred megabytes at once, the syncs
+/// Frees the space of a deleted file incrementally. While a file system frees a hundred megabytes at once, the syncs
 /// of the log take 20 ms or more. A file that is still being read is left alone, and is freed when its last reader
 /// closes it.
 fn free_in_steps(removed: SnapshotFile, to_shorten: File) {
@@ -282,7 +282,7 @@ fn free_in_steps(removed: SnapshotFile, to_shorten: File) {
             thread::sleep(FREE_STEP_PAUSE);
         }
     };
-    // No caller waits for this. Without a thread, both files are closed here, and the space is freed all at once.
+    // The thread is detached. If it can't be spawned, both files are closed here and the space is freed all at once.
     if let Err(error) = thread::Builder::new().name("snapshot-end".into()).spawn(shortening) {
         tracing::debug!(%error, "could not free the space of a deleted snapshot in steps");
     }
@@ -366,8 +366,8 @@ impl ReceivedSnapshot {
     /// committed. It isn't the latest snapshot yet.
     ///
     /// # Errors
-    /// [`StorageError::DamagedSnapshot`] if the snapshot is incomplete or damaged; [`StorageError::Failed`] if it can't be
-    /// written.
+    /// [`StorageError::DamagedSnapshot`] if the snapshot is incomplete or damaged; [`StorageError::Failed`]
+    /// if the file can't be written.
     pub fn verified(&mut self) -> Result<SnapshotFile, StorageError> {
         let footer = self.whole_footer()?;
         let partial = &mut self.partial;
@@ -407,8 +407,8 @@ impl ReceivedSnapshot {
     /// Verifies the length, the footer and the checksum, and then does the same as [`SnapshotWriter::commit`].
     ///
     /// # Errors
-    /// [`StorageError::DamagedSnapshot`] if the snapshot is incomplete or damaged. It has no effect then, and can be requested
-    /// again. Otherwise, see [`SnapshotWriter::commit`].
+    /// [`StorageError::DamagedSnapshot`] if the snapshot is incomplete or damaged. It is then discarded, and can be
+    /// requested again. Otherwise, see [`SnapshotWriter::commit`].
     pub fn commit(self) -> Result<SnapshotFile, StorageError> {
         let footer = self.whole_footer()?;
         self.partial.commit(footer)

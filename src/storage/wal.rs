@@ -8,7 +8,7 @@
 //! damaged record with another one after it is an error that names the file and the offset.
 //!
 //! ```text
-//! file    blocks of 32 KiB that contain physical records; a rest of fewer than 7 bytes in a block is filled with zeros
+//! file    blocks of 32 KiB that contain physical records; a block trailer of fewer than 7 bytes is zero-filled
 //! record  ┌──────────────┬────────┬──────┬─────────┐
 //!         │ crc32c       │ length │ type │ payload │      type: 1 whole, 2 first, 3 middle, 4 last part
 //!         │ 4, masked    │ 2      │ 1    │ length  │      checksum over type and payload
@@ -47,7 +47,7 @@ pub(super) fn files(directory: &Path) -> Result<Vec<PathBuf>, OpenError> {
     Ok(numbered.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Checks all write-ahead logs in a directory. Returns the location at which the newest one breaks off, if it does.
+/// Checks all write-ahead logs in a directory. Returns the location of the newest log's torn tail, if any.
 ///
 /// # Errors
 /// [`OpenError::InvalidSnapshot`] with the file and the offset, if a log is damaged anywhere but at its end.

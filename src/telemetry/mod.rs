@@ -18,8 +18,8 @@ use tracing_subscriber::{
 use self::output::LogOutput;
 
 /// The default filter. It hides messages that help only the authors of libraries. For example, openraft warns many
-/// times a second that a node is unreachable, and h2 warns of every invalid frame that a client sends. The only error
-/// that openraft's heartbeats report is that the node stopped while they were sent.
+/// times a second that a node is unreachable, and h2 warns of every invalid frame that a client sends. openraft's
+/// heartbeat module logs errors only during shutdown.
 const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::core::heartbeat=off";
 
 /// The log output of this process, once logging has started.
@@ -41,7 +41,7 @@ fn parse(filter: Option<&str>) -> Result<EnvFilter, String> {
     EnvFilter::try_new(&text).map_err(|error| format!("--log {}: {error}", filter.unwrap_or_default()))
 }
 
-/// Starts logging. A `filter` is, for example, `info` or `roster=debug,info`; `None` is the default. Dropping the
+/// Starts logging. `filter` extends the default filter, for example with `roster=debug,info`. Dropping the
 /// returned value flushes the log.
 ///
 /// # Errors
@@ -54,7 +54,7 @@ pub fn start(filter: Option<&str>, json: bool) -> Result<LogGuard, String> {
         move || output.clone()
     };
     let registry = tracing_subscriber::registry().with(filter);
-    // Each span logs its duration when it ends. All of ours have the level `debug`.
+    // Each span logs its duration when it closes. Roster's spans are all at level `debug`.
     let layer = fmt::layer().with_span_events(FmtSpan::CLOSE).with_writer(writer);
     let started = if json {
         registry.with(layer.json().flatten_event(true)).try_init()
@@ -109,7 +109,7 @@ impl Write for Stderr {
     }
 }
 
-/// Makes a panic in any thread end the process. Otherwise, a node that has lost a task could seem to be healthy.
+/// Aborts the process on a panic in any thread. Otherwise, a node that has lost a task could seem to be healthy.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();

@@ -1,4 +1,4 @@
-//! Queues of changes that wait for watchers.
+//! Queues of undelivered changes.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -18,7 +18,7 @@ use crate::model::Revision;
 /// The maximum capacity of an empty queue. There may be many queues, so the memory that a burst needed is released.
 const EMPTY_QUEUE_CAPACITY: usize = 64;
 
-/// The changes that wait for a single watcher: a limited queue, or the mark that it overflowed.
+/// The pending changes of a single watcher: a bounded queue, or a marker that the queue overflowed.
 #[derive(Debug)]
 pub(super) enum Backlog {
     /// The changes that the watcher missed before it joined its group, in revision order and with whole revisions.
@@ -27,8 +27,8 @@ pub(super) enum Backlog {
     Lagged(Lag),
 }
 
-/// Waiting changes in revision order. Each change keeps its position, which is a number that only grows. A watcher's
-/// cursor is the position of the next change that it receives.
+/// Pending changes in revision order, at monotonically increasing positions. A watcher's cursor is the position of its
+/// next change.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     waiting: VecDeque<QueuedChange>,
@@ -54,8 +54,8 @@ struct QueuedChange {
 pub(super) struct Lag {
     /// The revision through which the watcher has received everything.
     pub(super) after: Revision,
-    /// The version at that revision, if the next change was the difference to an installed snapshot. The history
-    /// doesn't contain that difference.
+    /// The state at that revision, if the next change came from an installed snapshot. The history doesn't contain such
+    /// changes.
     pub(super) since: Option<Arc<View>>,
 }
 
@@ -71,7 +71,7 @@ impl Backlog {
         Self::Lagged(Lag { after, since: None })
     }
 
-    /// Queues those of the records that change the watcher's view. The filter must cover the records.
+    /// Queues the records that change the watcher's view. The filter must cover the records.
     pub(super) fn offer<'a>(
         &mut self,
         filter: &Filter,
@@ -96,7 +96,6 @@ impl Backlog {
         matches!(self, Self::Lagged(_))
     }
 
-    /// Returns the size of the waiting changes.
     pub(super) fn size(&self) -> Size {
         match self {
             Self::Queue(queue) => queue.size_after(queue.first),
@@ -249,7 +248,7 @@ impl Queue {
             let changes = self.waiting.range(from + at..from + at + count);
             changes.map(|one| one.record.key_hash)
         };
-        // The difference to an installed snapshot is always a step of its own.
+        // Changes from an installed snapshot always form a separate step.
         let from_snapshot = |at: usize| {
             let change = self.waiting.get(from + at);
             change.is_some_and(|one| one.record.since.is_some())

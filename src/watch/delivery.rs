@@ -15,7 +15,7 @@ use crate::{
 /// The start of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// Start with a snapshot of the current version.
+    /// Start with a snapshot of the current state.
     Snapshot,
     /// Start with the first change after a revision. If the history no longer reaches back that far, the watch starts
     /// with a snapshot and [`ResetReason::Compacted`]. A revision that this node hasn't reached is an error.
@@ -27,17 +27,17 @@ pub enum Start {
     OtherCluster,
 }
 
-/// The next part of a watch. The watcher's view is consistent after each one.
+/// A snapshot or a set of changes for a watcher. The watcher's view is consistent after each delivery.
 #[derive(Clone, Debug)]
 #[allow(
     clippy::large_enum_variant,
     reason = "deliveries are short-lived, so a box would cost more than the copy"
 )]
 pub enum Delivery {
-    /// A snapshot. Everything that the selector matches in this version replaces the watcher's view.
+    /// A snapshot. Everything that the selector matches in this state replaces the watcher's view.
     Snapshot {
-        /// The version. Its revision becomes the watch's position. The caller must send everything that the selector
-        /// matches in it before it calls [`Watch::next`](super::Watch::next) again.
+        /// The state, whose revision becomes the watch's position. The caller must send all matching instances before
+        /// calling [`Watch::next`](super::Watch::next) again.
         state: State,
         /// The reason why a watcher that already had a view gets a new one. `None` for the first snapshot.
         reset: Option<ResetReason>,
@@ -94,7 +94,7 @@ impl Deref for Changes {
 /// A change of one instance, as a watcher sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchChange {
-    /// The revision of the change. If an installed snapshot brought the change, this is the snapshot's revision.
+    /// The revision of the change. If the change came from an installed snapshot, this is the snapshot's revision.
     pub revision: Revision,
     /// The kind of the change.
     pub kind: ChangeKind,
@@ -116,8 +116,8 @@ impl WatchChange {
 pub enum ChangeKind {
     /// The instance is new in the view, or has changed.
     Put(Arc<Instance>),
-    /// The instance has left the view. The reason is `None` if several changes were coalesced, or if an installed
-    /// snapshot brought the change.
+    /// The instance has left the view. The reason is `None` if several changes were coalesced, or if the change came
+    /// from an installed snapshot.
     Remove(InstanceKey, Option<GoneReason>),
 }
 
@@ -161,7 +161,7 @@ pub enum WatchError {
     /// The node has reached its limit of watches.
     #[error("this node has reached its limit of {limit} watches")]
     TooMany {
-        /// The limit.
+        /// The maximum number of open watches.
         limit: usize,
     },
     /// The watch starts after a revision that this node hasn't reached.

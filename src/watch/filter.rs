@@ -1,4 +1,4 @@
-//! Decides what a change means for the watches with one selector.
+//! Applies a selector to changes, and determines their effect on a watcher's view.
 
 use std::{collections::HashMap, sync::Arc};
 

@@ -1,7 +1,8 @@
 //! Watcher groups. Watches with the same selector share one queue, in which each watcher has a cursor.
 //!
 //! Most services have many watchers that select the same instances. Each change is filtered, queued and measured once
-//! for the whole group. Watchers that take the same step share it.
+//! for the whole group. Changes are delivered in *steps* of one or more whole revisions, and watchers at the same
+//! cursor share a step.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -39,28 +40,25 @@ struct Inner {
     queue: Queue,
     /// The number of watchers at each position of the queue, without lagged ones.
     cursors: BTreeMap<u64, usize>,
-    /// Watchers that have changes of their own to receive before those in the queue. Some may have received them
-    /// already.
+    /// Watchers that joined with `missed` changes. Entries are removed lazily once those are delivered.
     resuming: Vec<u64>,
     /// The wakers of the watchers that wait for changes.
     wakers: HashMap<u64, Waker>,
-    /// The last step that was taken, while other watchers may still take the same one.
+    /// The last step, cached for other watchers at the same cursor.
     last_step: Option<LastStep>,
     /// The number of the last publication that added changes to the queue.
     touched: u64,
 }
 
-/// A watcher.
 #[derive(Debug)]
 struct Watcher {
-    /// The changes that the watcher missed before it joined, which it must receive before those in the queue; or the
-    /// mark that it is lagged.
+    /// The changes from before the watcher joined, which are delivered first, or a marker that the watcher is lagged.
     missed: Backlog,
     /// The watcher's cursor: its position in the queue.
     cursor: u64,
 }
 
-/// A step that a watcher has taken since the last publication.
+/// A cached step, valid until more changes are queued.
 #[derive(Debug)]
 struct LastStep {
     from: u64,
@@ -79,7 +77,7 @@ pub(super) struct Step {
     pub(super) drains: bool,
 }
 
-/// One publication, while its changes are queued for the watches.
+/// The context for queueing the changes of one published state.
 #[derive(Debug)]
 pub(super) struct Publication<'a> {
     /// The number of the publication, starting at 1.
@@ -127,7 +125,7 @@ impl WatcherGroup {
         inner.watchers.is_empty()
     }
 
-    /// Queues those of the records that change the view of this group. All records must belong to one service.
+    /// Queues the records that change the view of this group. All records must belong to one service.
     pub(super) fn offer(self: &Arc<Self>, records: &[Arc<Record>], publication: &mut Publication<'_>) {
         let mut inner = self.lock();
         let mut added = false;
@@ -174,7 +172,7 @@ impl WatcherGroup {
         cx: &mut Context<'_>,
     ) -> Result<Option<Step>, Lag> {
         let mut inner = self.lock();
-        // Read `settled` under the lock. Otherwise, a whole publication with its wake-up could happen between the two.
+        // Read `settled` under the lock, or a publication between the read and the lock would cause a lost wakeup.
         let settled = settled();
         let step = inner.take_step(watch, settled, counters, join_max)?;
         if step.is_none() {
@@ -418,8 +416,8 @@ mod tests {
         }
     }
 
-    /// If a watcher read `settled` before it took the lock, a whole publication with its wake-up could happen between
-    /// the two. The watcher would then store its waker too late, and sleep although there are new changes.
+    /// Guards against a lost wakeup: if a watcher read `settled` before taking the lock, a publication could complete
+    /// in between, and the watcher would store its waker too late.
     #[test]
     fn settled_revision_is_read_under_lock() {
         let Harness { group, counters, .. } = Harness::with([1]);

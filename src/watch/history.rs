@@ -15,8 +15,8 @@ type Chunk = Arc<[Arc<Record>]>;
 
 /// The latest changes, limited in number and size. Revisions are always dropped as a whole.
 ///
-/// Readers share the closed chunks and copy the open one. Taking a part of the history therefore costs only a few
-/// hundred pointers, and it can be read without the hub's lock.
+/// Readers share the closed chunks and copy the open one. Taking a range therefore copies only a few hundred pointers,
+/// and the range can be read without the hub's lock.
 #[derive(Debug)]
 pub(super) struct History {
     limits: HubLimits,

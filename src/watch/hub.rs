@@ -1,4 +1,4 @@
-//! The hub, which makes new versions readable and queues their changes for the watches.
+//! The hub, which makes new states readable and queues their changes for the watches.
 
 use std::sync::{
     Arc, Mutex, MutexGuard, PoisonError,
@@ -24,22 +24,22 @@ use crate::{
     registry::{Change, State},
 };
 
-/// A version of the registry, as this node's readers see it.
+/// The registry's state, as this node's readers see it.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// The content.
+    /// The registry's state.
     pub state: State,
     /// The log index of the last entry that the state contains.
     pub applied: LogIndex,
 }
 
-/// Publishes new versions of the registry to readers and watches.
+/// Publishes new states of the registry to readers and watches.
 ///
 /// Only one task may publish. Any task may read and watch.
 #[derive(Debug)]
 pub struct Hub {
     limits: HubLimits,
-    /// The version that readers see. It is written under the lock of `core`, and read without it.
+    /// The state that readers see. It is written under the lock of `core`, and read without it.
     view: ArcSwap<View>,
     /// The last revision whose changes are queued for all watches that they match. It is written under the lock of
     /// `core`, after the view. It is read without that lock, but *before* the watch's queue.
@@ -55,7 +55,7 @@ pub struct Hub {
 struct Core {
     history: History,
     index: Index,
-    /// The number of watches that were ever opened, which is the number of the next one.
+    /// The number to assign to the next watch.
     opened: u64,
     /// The number of publications so far.
     publications: u64,
@@ -81,10 +81,10 @@ impl Hub {
         })
     }
 
-    /// Makes a version readable, queues its changes for the watches, and adds them to the history, in one critical
+    /// Makes a state readable, queues its changes for the watches, and adds them to the history, in one critical
     /// section. Never waits for a watcher.
     ///
-    /// `changes` must lead from the last published version to this one, in revision order and with whole revisions.
+    /// `changes` must lead from the last published state to this one, in revision order and with whole revisions.
     pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>) {
         let records: Vec<_> = changes
             .into_iter()
@@ -99,7 +99,7 @@ impl Hub {
     pub fn replace(&self, state: State, applied: LogIndex) {
         let view = Arc::new(View { state, applied });
         // The difference may be large, so compute it before the critical section. It must be computed again if another
-        // version was published in the meantime, which a single publisher rules out, or if the first watch was opened.
+        // state was published in the meantime, which a single publisher rules out, or if the first watch was opened.
         // Without watches, as on a node that is starting, the difference isn't needed.
         let older = self.view();
         let watched = self.watches() > 0;
@@ -120,20 +120,20 @@ impl Hub {
         self.advance(core, view, Next::Difference(records));
     }
 
-    /// Returns the current version. The caller may keep it for as long as it wants.
+    /// Returns the current view. The caller may keep it indefinitely.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
     }
 
-    /// Waits until the view contains a log index. The future can be dropped at any time.
+    /// Waits until `index` is applied and visible to readers. Cancel-safe.
     pub async fn wait_applied(&self, index: LogIndex) {
         let mut applied = self.applied.subscribe();
         let reached = applied.wait_for(|applied| *applied >= index).await;
         drop(reached.expect("`self` holds the sender"));
     }
 
-    /// Opens a watch. It ends when it is dropped.
+    /// Opens a watch. Dropping the watch closes it.
     ///
     /// # Errors
     /// The node has reached its limit of watches, or hasn't reached the start revision.
@@ -175,7 +175,7 @@ impl Hub {
         }
     }
 
-    /// Makes a version the current one. Every publication ends here.
+    /// Makes `view` current, queues its changes and wakes the affected watchers.
     fn advance(&self, mut core: MutexGuard<'_, Core>, view: Arc<View>, next: Next) {
         let applied = view.applied;
         let revision = view.state.revision();
@@ -209,8 +209,8 @@ impl Hub {
         drop((older, gone));
     }
 
-    /// Opens a watch after a revision. The history is scanned outside of the critical section. The few changes that are
-    /// published in the meantime are added inside of it, where the watch joins its group, so none can be missed.
+    /// Opens a watch after a revision. Scans the history without the lock, then takes the lock to add the changes
+    /// published meanwhile and to join the group, so that no change is missed.
     fn resume(self: &Arc<Self>, filter: Filter, after: Revision) -> Result<Watch, WatchError> {
         let (range, scanned) = {
             let mut core = self.lock();
@@ -274,17 +274,15 @@ impl Hub {
         Ok(Watch::new(Arc::clone(self), number, group, opening))
     }
 
-    /// Removes a watch.
     pub(super) fn close(&self, number: u64, group: &WatcherGroup) {
         let mut core = self.lock();
         core.index.remove(number, group, &self.counters);
         self.open.store(core.index.len(), Ordering::Relaxed);
     }
 
-    /// Moves a lagged watch to the current version. Returns that version and the changes that lead to it from the
-    /// watcher's position. They come from the history. If it no longer reaches back that far, they are the difference
-    /// to an earlier version that the watcher has received. If there is no such version either, returns `None` instead
-    /// of changes.
+    /// Advances a lagged watch to the current state, and returns that state with the changes that the watcher missed.
+    /// The changes come from the history or, after compaction, from a diff against a state that the watcher has
+    /// received. Without such a state, the changes are `None` and the watcher needs a snapshot.
     pub(super) fn catch_up(
         &self,
         number: u64,
@@ -324,9 +322,9 @@ impl Hub {
     }
 }
 
-/// The changes from the current version to the next one.
+/// The changes from the current state to the next one.
 enum Next {
-    /// The changes of the entries that were applied, for the history as well.
+    /// The changes of applied entries, which are also appended to the history.
     Changes(Vec<Arc<Record>>),
     /// The difference to an installed snapshot. The revisions in between are unknown, so the history restarts.
     Difference(Vec<Arc<Record>>),

@@ -22,7 +22,7 @@ type Groups = BTreeMap<u64, Arc<WatcherGroup>>;
 #[derive(Debug, Default)]
 pub(super) struct Index {
     groups: HashMap<Selector, Arc<WatcherGroup>>,
-    /// The number of groups that were ever created, which is the number of the next one.
+    /// The number to assign to the next group.
     groups_created: u64,
     /// The number of open watches.
     open: usize,

@@ -2,8 +2,8 @@
 
 use crate::model::limits::{HISTORY_MAX_BYTES, HISTORY_MAX_CHANGES, WATCH_QUEUE_MAX_BYTES, WATCHES_PER_NODE_MAX};
 
-/// The maximum number of changes that wait for one watcher: as many small ones as 4 MiB hold. It also limits removals,
-/// which are small.
+/// The maximum number of pending changes per watcher, about 4 MiB of small records. It also bounds the number of
+/// removals, which add little to the byte limit.
 pub const QUEUE_MAX_CHANGES: usize = 16_384;
 
 /// The limits on a node's history and watches. Sizes are those of the encoded records.

@@ -13,15 +13,14 @@ use crate::{
 
 /// The estimated encoded size of a record's numbers, times and lease, with their tags.
 const FIXED_BYTES: usize = 64;
-/// The encoded size of a text's tag and length.
+/// The encoded size of a string's tag and length.
 const TEXT_OVERHEAD_BYTES: usize = 3;
 
 /// A published change, and its sizes.
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) change: Change,
-    /// The previous version, if an installed snapshot brought the change. The revisions in between are unknown. `None`
-    /// if the change follows the revision before its own.
+    /// The previous state, if the change came from an installed snapshot. The revisions in between are unknown.
     pub(super) since: Option<Arc<View>>,
     /// The hash of the key. Changes with different hashes belong to different instances.
     pub(super) key_hash: u32,
@@ -70,8 +69,7 @@ impl Record {
         long(if put { self.put_bytes } else { self.remove_bytes })
     }
 
-    /// Returns the size in the history. It includes the previous version of the instance, because often nothing else
-    /// keeps that in memory.
+    /// Returns the size in the history, including the replaced record, which often only the history keeps in memory.
     pub(super) fn history_bytes(&self) -> usize {
         long(self.history_bytes)
     }
@@ -81,7 +79,7 @@ fn high_half(hash: u64) -> u32 {
     u32::try_from(hash >> 32).expect("the upper half has 32 bits")
 }
 
-/// Converts the size of a record, which is at most that of a message.
+/// Narrows a record's size to `u32`. The message size limit ensures that it fits.
 fn short(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }

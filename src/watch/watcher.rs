@@ -1,4 +1,4 @@
-//! An open watch, from which its owner takes the changes.
+//! The receiving side of a watch.
 
 use std::{
     fmt,
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::model::{Revision, Selector};
 
-/// An open watch. It ends when it is dropped.
+/// An open watch. Dropping it closes the watch.
 pub struct Watch {
     hub: Arc<Hub>,
     number: u64,
@@ -23,9 +23,9 @@ pub struct Watch {
     position: Revision,
     /// A snapshot that must be delivered first.
     pending_snapshot: Option<PendingSnapshot>,
-    /// The version that the last snapshot or catch-up led to. It is kept until the watcher asks for more and isn't
-    /// lagged, because sending a large delivery takes time. If the history is lost in the meantime, the watcher
-    /// receives the difference to this version instead of another snapshot.
+    /// The state after the last snapshot or catch-up, kept until the watcher polls again and isn't lagged. If the
+    /// history is compacted while that delivery is being sent, the watcher receives a diff against this state instead
+    /// of another snapshot.
     sent: Option<Arc<View>>,
     /// Whether no more changes were waiting when the watcher last asked.
     drained: bool,
@@ -37,7 +37,7 @@ struct PendingSnapshot {
     reset: Option<ResetReason>,
 }
 
-/// The start of a watch.
+/// The initial position of a watch, and its initial snapshot, if any.
 #[derive(Debug)]
 pub(super) struct Opening {
     position: Revision,
@@ -50,7 +50,7 @@ impl Opening {
         Self { position, owed: None }
     }
 
-    /// Returns the start of a watch that begins with a snapshot. Its position changes only when that is delivered.
+    /// Starts a watch with a snapshot. The position advances only when the snapshot is delivered.
     pub(super) fn with_snapshot(position: Revision, view: Arc<View>, reset: Option<ResetReason>) -> Self {
         Self {
             position,
@@ -87,8 +87,8 @@ impl Watch {
     }
 
     /// Waits for the next delivery like [`Watch::next`], but joins several waiting revisions in one step, as long as
-    /// there are fewer than `join_max` changes and no instance changes twice. When thousands of leases end at the same
-    /// time, a step for each revision would cost more than its content.
+    /// there are fewer than `join_max` changes and no instance changes twice. When thousands of leases expire at the
+    /// same time, a step for each revision would cost more than its content.
     pub async fn next_joined(&mut self, join_max: usize) -> Delivery {
         poll_fn(|cx| self.poll_joined(join_max, cx)).await
     }
@@ -150,8 +150,8 @@ impl Watch {
         self.position.max(through)
     }
 
-    /// Returns whether the last delivery was a snapshot or a catch-up. It must be sent before the next one is
-    /// requested.
+    /// Returns whether the last delivery was a snapshot or a catch-up. Such a delivery must be sent before the next one
+    /// is requested.
     #[must_use]
     pub fn is_catching_up(&self) -> bool {
         self.sent.is_some()

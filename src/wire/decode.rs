@@ -1,4 +1,4 @@
-//! Decodes what nodes have written: the log, snapshots and messages between peers.
+//! Decodes log records, snapshots and peer messages.
 
 use bytes::Buf;
 use prost::Message;
@@ -11,7 +11,7 @@ pub enum DecodeError {
     /// The bytes aren't a valid Protobuf message.
     #[error("not a protobuf message: {0}")]
     Protobuf(#[from] prost::DecodeError),
-    /// The message contains something that this version doesn't know.
+    /// The message contains fields that this release doesn't know.
     #[error("written by a newer version than {}", env!("CARGO_PKG_VERSION"))]
     NewerVersion,
     /// The message violates the rules of the model.

@@ -10,8 +10,8 @@ use crate::model::limits::ADDRESS_MAX_BYTES;
 
 /// The maximum number of violations in an error. Any others are only counted.
 pub const VIOLATIONS_MAX: usize = 32;
-/// The size in bytes at which an error accepts no more violations. They are sent in a trailer, and some gRPC libraries
-/// limit trailers to 8 KiB.
+/// The size in bytes at which an error accepts no more violations. Violations are sent in a trailer, and some gRPC
+/// libraries limit trailers to 8 KiB.
 pub const VIOLATIONS_MAX_BYTES: usize = 4 << 10;
 /// The maximum number of characters that an error quotes from a value in the request.
 const QUOTE_MAX_CHARS: usize = 64;
@@ -164,7 +164,7 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// Returns the value that `read` returns, unless it has recorded violations.
+    /// Runs `read`, and returns its value or the violations that it recorded.
     pub(crate) fn check<T>(read: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         let mut fields = Self::default();
         let value = read(&mut fields);
@@ -172,7 +172,7 @@ impl Fields {
     }
 
     /// Like [`Self::check`], for a message from the log, a snapshot or another node. It only checks what the types of
-    /// the model require, because a version with higher limits may have accepted the message.
+    /// the model require, because a release with higher limits may have accepted the message.
     pub(crate) fn check_stored<T>(read: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         Self::check(|fields| {
             fields.stored = true;

@@ -43,7 +43,7 @@ pub fn status_to_proto(status: Status) -> v1::instance::Status {
     }
 }
 
-/// Reads a status in the way that clients must: an unknown one means `DOWN`.
+/// Decodes a status. Unknown values map to `DOWN`, as the API requires of clients.
 fn status_from_proto(status: i32) -> Status {
     match v1::instance::Status::try_from(status) {
         Ok(v1::instance::Status::Starting) => Status::Starting,
@@ -62,19 +62,19 @@ pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
     v1::Instance::decode(encoded_uncached(instance)).expect("an encoded record can be decoded")
 }
 
-/// Returns an encoded `roster.v1.Change` that puts a record. The record keeps the bytes for all later watchers and
+/// Returns an encoded `roster.v1.Change` that puts a record. The record caches the bytes for all later watchers and
 /// readers.
 #[must_use]
 pub fn encoded_put(instance: &Instance) -> Bytes {
     instance.encoded.get_or_init(|| put_bytes(instance)).clone()
 }
 
-/// Encodes a record in advance, so that [`encoded_put`] and [`encoded`] find the bytes.
+/// Fills the record's cache for [`encoded_put`] and [`encoded`].
 pub fn encode(instance: &Instance) {
     instance.encoded.get_or_init(|| put_bytes(instance));
 }
 
-/// Returns an encoded change that puts a record at another revision than its own.
+/// Returns an encoded change that puts a record at a revision other than its `mod_revision`.
 #[must_use]
 pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
     change_bytes(&encoded(instance), revision)
@@ -99,7 +99,7 @@ pub fn encoded(instance: &Instance) -> Bytes {
     record_in_put(instance.encoded.get_or_init(|| put_bytes(instance)))
 }
 
-/// Returns an encoded record, without keeping the bytes if they are new.
+/// Returns an encoded record without filling its cache.
 pub(crate) fn encoded_uncached(instance: &Instance) -> Bytes {
     match instance.encoded.get() {
         Some(put) => record_in_put(put),
@@ -107,7 +107,7 @@ pub(crate) fn encoded_uncached(instance: &Instance) -> Bytes {
     }
 }
 
-/// Decodes a record and keeps the bytes, so that it needn't be encoded again.
+/// Decodes a record and caches its encoding.
 ///
 /// # Errors
 /// The bytes are malformed, or the model can't represent a value.
@@ -156,7 +156,6 @@ impl Fields {
         }
     }
 
-    /// Checks a weight.
     pub(crate) fn weight(&mut self, path: &Path<'_>, weight: u32) -> Option<u32> {
         if weight <= WEIGHT_MAX {
             Some(weight)
@@ -172,7 +171,6 @@ impl Fields {
         Some(tags.into_iter().enumerate().filter_map(check).collect())
     }
 
-    /// Checks metadata.
     pub(crate) fn metadata(
         &mut self,
         path: &Path<'_>,

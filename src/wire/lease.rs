@@ -35,7 +35,7 @@ pub fn renewal_to_proto(lease_id: LeaseId, renewal: Option<RenewalOutcome>) -> v
     }
 }
 
-/// Converts a count to an `int32`, as messages contain it. All limits are below its maximum.
+/// Converts a count to a protobuf `int32`. All limits are below `i32::MAX`.
 #[must_use]
 pub fn count_to_proto(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)

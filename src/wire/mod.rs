@@ -1,8 +1,7 @@
 //! Converts between the types of the model and Protobuf messages: those of the API, between nodes and on disk.
 //!
-//! Whatever is encoded here can be decoded to the same value. Decoding accepts any input without a panic, and reports
-//! all invalid fields at once. Conversions do no I/O and know no state: only the registry can tell whether a lease
-//! exists.
+//! Every encoding round-trips. Decoding accepts any input without a panic, and reports all invalid fields at once.
+//! Conversions do no I/O and know no state: only the registry can tell whether a lease exists.
 //!
 //! | module | converts |
 //! |---|---|

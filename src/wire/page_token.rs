@@ -6,7 +6,7 @@
 //! text    = length (1 byte) bytes                               numbers are big-endian
 //! ```
 //!
-//! A token names the node that pins the version of the list, so every other node can forward the request there. Tokens
+//! A token names the node that pins the state being listed, so every other node can forward the request there. Tokens
 //! aren't secret and grant no permission. The checksum only detects mistakes, so the content of a token is checked like
 //! any request.
 
@@ -21,9 +21,9 @@ const TOKEN_MAX_BYTES: usize = 2 * (3 * 254 + 64);
 pub struct PageToken {
     /// The cluster that created the token. Other clusters reject it.
     pub cluster_id: ClusterId,
-    /// The node that pins the version of the list.
+    /// The node that pins the state being listed.
     pub node_id: NodeId,
-    /// The id of the pinned version on that node.
+    /// The id of the pinned state on that node.
     pub pin_id: u64,
     /// The revision that all pages of the list reflect.
     pub revision: Revision,

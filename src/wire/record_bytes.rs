@@ -1,4 +1,4 @@
-//! Encodes the bytes that each record keeps for its readers, its watchers and the snapshots.
+//! Builds the cached encoding of each record, which reads, watches and snapshots share.
 //!
 //! Every node does this for every change. The generated types would first need a copy of each string, so this file
 //! writes the same bytes directly. A property test compares the two.
@@ -177,7 +177,7 @@ impl Writer {
     }
 }
 
-/// Encodes a `roster.v1.Change` that puts a record at its own revision. [`record_in_put`] returns the record's part of it.
+/// Encodes a `roster.v1.Change` that puts a record at its `mod_revision`. [`record_in_put`] extracts the record.
 pub(super) fn put_bytes(instance: &Instance) -> Bytes {
     let mut writer = Writer::with_capacity(instance.spec.encoded_bytes() + OUTPUT_BYTES);
     writer.enumeration(1, v1::change::Kind::Put.into());
@@ -187,7 +187,7 @@ pub(super) fn put_bytes(instance: &Instance) -> Bytes {
     writer.0.into_boxed_slice().into()
 }
 
-/// Returns the encoded record in an encoded change that puts it.
+/// Returns the slice of an encoded put change that contains the record.
 pub(super) fn record_in_put(put: &Bytes) -> Bytes {
     let mut rest = &put[RECORD_LENGTH_AT..];
     let length = decode_varint(&mut rest).expect("the change contains the length of its record");

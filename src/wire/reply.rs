@@ -18,7 +18,7 @@ use crate::{
     registry::{CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, RenewalOutcome, Settings},
 };
 
-/// Converts the reply to a command to a message. `index` is the log index at which the command was applied.
+/// Converts a command's reply to a message. `index` is the log index at which the command was applied.
 #[must_use]
 pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::CommandReply {
     use internal::command_reply::Result as Proto;

@@ -5,8 +5,8 @@
 //! body  = item*                                     in the canonical order of `registry::State::items`
 //! ```
 //!
-//! A body that ends within an item is an error. Whether items are missing at the end isn't checked here: `storage`
-//! verifies the checksum of the file.
+//! A truncated item is an error. Missing trailing items aren't detected here, because `storage` verifies the file's
+//! checksum.
 
 use std::{
     io::{self, Read, Write},

@@ -22,7 +22,6 @@ pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> 
 }
 
 impl Fields {
-    /// Reads a TTL.
     pub(crate) fn ttl(&mut self, path: &Path<'_>, duration: prost_types::Duration) -> Option<Ttl> {
         self.accept(path, ttl_from_proto(duration))
     }

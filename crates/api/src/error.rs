@@ -88,7 +88,7 @@ reasons! {
     InvalidField = "INVALID_FIELD", InvalidArgument, None, true;
     /// The instance doesn't exist.
     InstanceNotFound = "INSTANCE_NOT_FOUND", NotFound, None, true;
-    /// The lease has ended or never existed.
+    /// The lease has expired, was revoked or removed with its instance, or never existed.
     LeaseNotFound = "LEASE_NOT_FOUND", NotFound, None, true;
     /// The member doesn't exist.
     MemberNotFound = "MEMBER_NOT_FOUND", NotFound, None, false;
@@ -96,7 +96,7 @@ reasons! {
     LeaseExists = "LEASE_EXISTS", AlreadyExists, None, true;
     /// The `mod_revision` of the record isn't the one that the caller expects.
     RevisionMismatch = "REVISION_MISMATCH", Aborted, None, true;
-    /// The version that the page token pins is no longer available. The list must start again.
+    /// The page token's revision is no longer available. Restart the list from the first page.
     PageExpired = "PAGE_EXPIRED", Aborted, None, false;
     /// An instance with the same key has, or had, a later incarnation.
     Fenced = "FENCED", FailedPrecondition, None, true;
@@ -169,7 +169,7 @@ impl WriteOutcome {
 pub struct ApiError {
     /// The reason of the error.
     pub reason: Reason,
-    /// The message, which is for people only.
+    /// The human-readable message.
     pub message: String,
     /// The effect of the call, if it was a write.
     pub outcome: Option<WriteOutcome>,
@@ -224,7 +224,7 @@ impl ApiError {
         Self::from_proto(&details)
     }
 
-    /// Converts the error to a message, as the CANCELED message of a watch contains it.
+    /// Converts the error to a `google.rpc.Status`, as used in a watch's CANCELED message.
     #[must_use]
     pub fn into_proto(self) -> pb::Status {
         let mut details = Vec::new();

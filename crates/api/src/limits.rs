@@ -53,7 +53,7 @@ pub const LEASES_MAX: u64 = 1_000_000;
 pub const LEASES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
 /// The default limit on the instances of one lease (a replicated setting).
 pub const INSTANCES_PER_LEASE_MAX: u64 = 10_000;
-/// The range of `max_instances_per_lease`. The end of a lease removes all of its instances in one step.
+/// The range of `max_instances_per_lease`. Expiry or revocation removes all instances of a lease in one revision.
 pub const INSTANCES_PER_LEASE_MAX_RANGE: RangeInclusive<i64> = 1..=100_000;
 /// The default limit on fences without a record (a replicated setting).
 pub const FENCES_MAX: u64 = 100_000;
@@ -76,7 +76,7 @@ pub const WATCHES_PER_STREAM_MAX: usize = 1_000;
 pub const WATCHES_PER_NODE_MAX: usize = 50_000;
 /// The maximum number of changes that a node keeps so that watches can resume.
 pub const HISTORY_MAX_CHANGES: usize = 100_000;
-/// The maximum encoded size of these changes.
+/// The maximum encoded size of the watch history.
 pub const HISTORY_MAX_BYTES: usize = 64 << 20;
 /// The maximum encoded size of the changes that are queued for a watcher.
 pub const WATCH_QUEUE_MAX_BYTES: usize = 4 << 20;

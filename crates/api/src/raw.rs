@@ -90,13 +90,13 @@ pub struct WatchResponse {
     /// The encoded position of the view after this message.
     #[prost(bytes = "bytes", tag = "5")]
     pub position: Bytes,
-    /// Whether more messages of this step follow.
+    /// Whether more messages follow that must be applied atomically with this one.
     #[prost(bool, tag = "6")]
     pub more: bool,
     /// The reason for a new snapshot.
     #[prost(message, optional, tag = "7")]
     pub reset: Option<v1::Reset>,
-    /// The reason why the watch ended.
+    /// The reason why the watch terminated.
     #[prost(message, optional, tag = "8")]
     pub status: Option<Status>,
 }

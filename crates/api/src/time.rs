@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Converts a duration to a message. Durations above the maximum of the message (10,000 years) are set to it.
+/// Converts a duration to protobuf. A duration that overflows the message becomes 10,000 years.
 #[must_use]
 pub fn duration_to_proto(duration: Duration) -> prost_types::Duration {
     prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration {

@@ -1,4 +1,4 @@
-//! Sends a call to one node after another until one responds or the call's time is up.
+//! Sends a call to one node after another until one responds or the deadline passes.
 
 use std::{future::Future, time::Duration};
 
@@ -17,8 +17,8 @@ use crate::{
 /// connection, so this limit is only a safeguard.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// A response, with the time just before its attempt was sent. Leases count from that time, because a repeated attempt
-/// renews them, too.
+/// A response, with the time just before the successful attempt was sent. A lease's TTL counts from that time, because
+/// a retry also renews the lease.
 #[derive(Clone, Debug)]
 pub(crate) struct TimedResponse<R> {
     pub(crate) response: R,
@@ -92,7 +92,7 @@ impl Client {
         timed.map(|timed| timed.response)
     }
 
-    /// Tries one node after another until one responds or the time is up.
+    /// Tries one node after another until one responds or the deadline passes.
     async fn attempt<Q, R, F>(
         &self,
         kind: CallKind,
@@ -104,7 +104,7 @@ impl Client {
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let nodes = self.nodes();
-        // The cluster remembers the `request_id` for a limited time, which continues while this machine is suspended.
+        // Use the client's clock: the `request_id` expires in the cluster even while this machine is suspended.
         let repeat_until = self.now().after(WRITE_RETRY_MAX);
         let mut attempts = Attempts::new(kind, self.time_limit(), nodes.count(), Instant::now());
         loop {

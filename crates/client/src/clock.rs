@@ -1,4 +1,4 @@
-//! The client's clock, by which it decides whether a lease may have ended.
+//! The clock that the client uses to decide whether a lease may have expired.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// The clock that a client uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Clock {
-    /// The machine's time since boot. It includes the time for which the machine is suspended, so a lease that ended
+    /// The machine's time since boot. It includes the time for which the machine is suspended, so a lease that expired
     /// meanwhile counts as lost as soon as the machine resumes. Changes of the wall clock don't affect it.
     #[default]
     Boot,

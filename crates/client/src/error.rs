@@ -16,7 +16,7 @@ pub enum Error {
         /// The error's reason, message and details.
         detail: Box<ApiError>,
     },
-    /// The server returned an error without a Roster reason. It may not be a Roster node, or be one of a later version.
+    /// The server returned an error without a known reason. It may not be a Roster node, or may run a newer release.
     #[error("{endpoint} returned {}: {message}", code_name(*code))]
     Grpc {
         /// The server, `host:port`.
@@ -121,7 +121,7 @@ impl Error {
         }
     }
 
-    /// Converts a status that `endpoint` returned, or that tonic created, after the given time.
+    /// Converts a status from `endpoint` or from tonic itself. `waited` is the duration of the attempt.
     #[must_use]
     pub fn from_status(status: &Status, endpoint: String, waited: Duration) -> Self {
         if let Some(detail) = ApiError::from_status(status) {
@@ -205,7 +205,7 @@ impl Error {
         }
     }
 
-    /// Returns whether a failed write was not applied or may have been. `None` for anything else.
+    /// Returns the outcome of a failed write, or `None` for other errors.
     #[must_use]
     pub fn outcome(&self) -> Option<WriteOutcome> {
         match self {

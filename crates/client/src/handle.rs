@@ -24,12 +24,11 @@ pub struct Options {
     pub unreachable_timeout: Duration,
     /// The time limit for opening one connection.
     pub connect_timeout: Duration,
-    /// Starts at a random node and not at the first, so that many clients with the same list distribute over the
-    /// cluster.
+    /// Whether to start at a random node instead of the first, to balance clients across the cluster.
     pub spread: bool,
     /// Opens the connections.
     pub connector: Connector,
-    /// The clock that measures how long leases are held.
+    /// The clock for lease deadlines.
     pub clock: Clock,
     /// The seed for the jitter of the pauses between attempts; random if `None`. For tests that must be reproducible.
     pub jitter_seed: Option<u64>,

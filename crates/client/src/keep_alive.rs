@@ -1,7 +1,7 @@
-//! Keeps a lease alive over a stream to one node, and changes to another node if the first one fails, stops responding
+//! Keeps a lease alive over a stream to one node, and switches to another node if the first one fails, stops responding
 //! or can't confirm a renewal.
 //!
-//! An acknowledged renewal holds the lease for at least one TTL from the time at which it was *sent*. If no renewal is
+//! A lease is *held* (can't expire) for one TTL from the time an acknowledged renewal was *sent*. If no renewal is
 //! acknowledged for that long, for example because the process was paused or its network was down, the client treats
 //! the lease as lost, even though the cluster may still have it.
 
@@ -19,10 +19,9 @@ use tonic::{Code, Streaming};
 
 use crate::{clock::Moment, error::Error, handle::Client, nodes::Node};
 
-/// The longest time that a node takes to respond to a renewal, if only with `UNCONFIRMED`. It is a quarter of the TTL
-/// if that is shorter.
+/// The longest time that a node takes to respond to a renewal, possibly with `UNCONFIRMED`. Capped at TTL / 4.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// The additional time for the network, or a tenth of the TTL if that is shorter.
+/// The allowance for network delay. Capped at TTL / 10.
 const NETWORK_DELAY: Duration = Duration::from_millis(250);
 /// The longest pause after all nodes have failed to renew the lease. It is shorter for short TTLs.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -30,8 +29,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const IN_FLIGHT: usize = 2;
 /// The maximum number of unread events. Further ones are dropped, because renewals must not wait for the application.
 const EVENTS_MAX: usize = 64;
-/// The time before the end of a lease at which it counts as lost, in addition to a hundredth of the TTL. The hundredth
-/// allows for clocks that run at different rates, and this constant for the time until the application knows.
+/// A lease counts as lost `MARGIN` plus 1 % of the TTL before it can expire. The 1 % covers clock drift, and `MARGIN`
+/// covers the delay in notifying the application.
 const MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the time from which a lease counts as lost if the renewal sent at `sent_at` is the last acknowledged one.
@@ -39,14 +38,14 @@ pub(crate) fn held_until(sent_at: Moment, ttl: Duration) -> Moment {
     sent_at.after(ttl.saturating_sub(ttl / 100 + MARGIN))
 }
 
-/// The reason why renewals ended.
+/// The reason why renewals stopped.
 #[derive(Debug)]
 pub(crate) enum RenewalEnd {
     /// The lease no longer exists.
     Gone,
     /// The lease has fewer instances than its owner registered.
     Fewer,
-    /// No renewal was acknowledged in time, so the lease may have ended.
+    /// No renewal was acknowledged in time, so the lease may have expired.
     Overdue,
     /// A node rejected the renewal, and a retry can't succeed.
     Refused(Error),
@@ -60,7 +59,7 @@ pub(crate) enum RenewalEvent<'a> {
     NodeFailed(&'a Error),
 }
 
-/// The renewals of one lease. Dropping the future of [`LeaseRenewer::run`] loses no state, so `run` can be called again.
+/// Renews one lease. [`LeaseRenewer::run`] is cancel-safe and can be called again.
 #[derive(Debug)]
 pub(crate) struct LeaseRenewer {
     client: Client,
@@ -113,7 +112,7 @@ impl LeaseRenewer {
         held_until(self.sent_at, self.ttl)
     }
 
-    /// Renews the lease until it ends or may have ended.
+    /// Renews the lease until one of the conditions in `RenewalEnd` occurs.
     pub(crate) async fn run(&mut self, mut observe: impl FnMut(RenewalEvent<'_>)) -> RenewalEnd {
         let longest_pause = PAUSE_MAX.min(self.ttl / 10);
         let mut rounds = self.client.pauses(longest_pause);
@@ -280,7 +279,6 @@ impl LeaseRenewer {
         }
     }
 
-    /// Returns the time limit for a response.
     fn response_timeout(&self) -> Duration {
         let confirmed = CONFIRMATION_TIMEOUT.min(self.ttl / 4);
         confirmed + (confirmed / 2).max(NETWORK_DELAY.min(self.ttl / 10))
@@ -309,13 +307,13 @@ pub enum KeepAliveEvent {
     Renewed {
         /// The response.
         response: v1::RenewResponse,
-        /// The time until which the lease is certainly held without further renewals.
+        /// The time until which the lease is guaranteed not to expire, even without further renewals.
         held_until: Moment,
     },
     /// A node failed to renew the lease, and the next one is tried.
     Hop(Error),
-    /// No renewal was acknowledged in time, so the lease may have ended. Renewals continue, because leases don't end
-    /// while there is no quorum.
+    /// No renewal was acknowledged in time, so the lease may have expired. Renewals continue, because leases don't
+    /// expire while there is no quorum.
     Overdue,
     /// The lease no longer exists. This is the last event.
     Gone,
@@ -323,7 +321,7 @@ pub enum KeepAliveEvent {
     Refused(Error),
 }
 
-/// Keeps a lease alive in the background until it is dropped.
+/// Keeps a lease alive in the background. Dropping this value stops the renewals.
 #[derive(Debug)]
 pub struct KeepAlive {
     events: mpsc::Receiver<KeepAliveEvent>,
@@ -331,7 +329,7 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Renews the lease now and from then on. `ttl` applies until the first response, which contains the current TTL.
+    /// Starts renewing the lease immediately. `ttl` applies until the first response reports the actual TTL.
     #[must_use]
     pub fn start(client: Client, lease_id: i64, ttl: Duration) -> Self {
         let (sender, events) = mpsc::channel(EVENTS_MAX);

@@ -22,7 +22,7 @@ impl Client {
         timed.await.map(|timed| timed.response)
     }
 
-    /// Ends a lease and removes its instances. If there is no such lease, the response says so.
+    /// Revokes a lease and removes its instances. If there is no such lease, the response says so.
     ///
     /// # Errors
     /// See [`Client::register`].
@@ -75,8 +75,8 @@ impl Client {
         self.all_pages(request, Self::list_leases).await
     }
 
-    /// Renews leases once. If a node can't confirm some of them, the next node renews all of them again, until the time
-    /// for an unavailable cluster is up. Leases that are still unconfirmed then have that outcome in the response.
+    /// Renews leases once. If any renewal is unconfirmed, retries all of them at the next node, until `timeout` or
+    /// `unavailable_timeout` elapses. The response may then still contain `UNCONFIRMED` results.
     ///
     /// # Errors
     /// See [`Client::list`]. A lease that doesn't exist is a result in the response, not an error.

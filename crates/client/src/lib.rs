@@ -4,9 +4,9 @@
 //!   is retried at the next one until its deadline. Each write has a `request_id`, so it takes effect at most once,
 //!   however often it is sent.
 //! * [`Registration`]: keeps one instance registered in the background. It renews the lease, registers again after a
-//!   loss, and deregisters on [`Registration::close`]. It warns the application *before* the lease can end.
+//!   loss, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
-//! * [`Watcher`]: a watch that continues at another node when its own fails, with a view of the selected instances.
+//! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances.
 //!
 //! A view never contains part of a snapshot, and a lease counts as renewed only once a node has acknowledged the
 //! renewal. The library uses the API's own messages ([`roster_api::v1`]) as its types.

@@ -53,8 +53,7 @@ impl fmt::Debug for Nodes {
 }
 
 impl Nodes {
-    /// Opens no connection yet. With `spread`, each client starts at a random node, so that they don't all use the
-    /// first.
+    /// Connects lazily. With `options.spread`, starts at a random node to balance clients across the cluster.
     pub(crate) fn new(endpoints: Endpoints, options: &Options) -> Arc<Self> {
         let connections: Vec<Connection> = endpoints
             .as_slice()

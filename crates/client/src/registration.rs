@@ -9,7 +9,7 @@
 //!       └───── Lost ◄─────┘           rejected permanently, in any state ──► Ended
 //! ```
 //!
-//! All registrations of one `Registration` have the same incarnation. So if two processes claim the same instance, the
+//! A `Registration` sends the same incarnation in every Register. So if two processes claim the same instance, the
 //! later one wins, and the earlier one fails with `FENCED`.
 
 use std::{
@@ -47,18 +47,18 @@ pub enum RegistrationState {
         /// The error of the last attempt, if there was one.
         problem: Option<Arc<Error>>,
     },
-    /// The instance is registered, and its lease is held.
+    /// The instance is registered, and its lease is valid.
     Held {
         /// The response to the Register that led to this state.
         response: Arc<v1::RegisterResponse>,
-        /// The time until which the lease is certainly held without further renewals.
+        /// The time until which the lease is guaranteed not to expire, even without further renewals.
         held_until: Moment,
     },
-    /// No renewal was acknowledged in time, so the lease can end at any moment. The client registers the instance again
+    /// No renewal was acknowledged in time, so the lease can expire at any moment. The client re-registers the instance
     /// as soon as possible.
     Lost,
     /// A node rejected the instance, and a retry can't succeed, for example because a later incarnation is registered.
-    /// This is the last state.
+    /// This state is terminal.
     Ended(Arc<Error>),
 }
 
@@ -159,7 +159,7 @@ impl Registration {
         matches!(self.state(), RegistrationState::Held { .. })
     }
 
-    /// Waits for the next change of the state, and returns the new state. After the last state, it waits forever.
+    /// Waits for the state to change, and returns the new state. Never returns after the terminal state.
     pub async fn changed(&mut self) -> RegistrationState {
         if self.states.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -169,7 +169,7 @@ impl Registration {
     }
 
     /// Changes the registered record, for example its status, weight or tags. The key and the incarnation can't change.
-    /// If the cluster rejects the change, the registration ends.
+    /// If the cluster rejects the change, the state becomes `Ended`.
     pub fn update(&self, change: impl FnOnce(&mut v1::Instance)) {
         self.desired.send_if_modified(|instance| {
             let before = instance.clone();
@@ -180,8 +180,8 @@ impl Registration {
         });
     }
 
-    /// Deregisters the instance and ends the registration. If the instance was certainly never registered, this makes
-    /// no call.
+    /// Deregisters the instance and stops the background task. Sends no request if the instance was certainly never
+    /// registered.
     ///
     /// # Errors
     /// Returns an error if no node deregistered the instance in time. Its lease then expires.
@@ -195,14 +195,12 @@ impl Registration {
     }
 }
 
-/// Returns an incarnation for a process that starts now: the time since 1970 in nanoseconds, so that later ones are
-/// greater.
+/// Returns the Unix time in nanoseconds, so that a process that starts later gets a greater incarnation.
 fn new_incarnation() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// The background task.
 struct RegistrationTask {
     client: Client,
     ttl: Duration,
@@ -222,7 +220,7 @@ struct Registered {
     lease_id: i64,
     ttl: Duration,
     sent_at: Moment,
-    /// True if the response may describe an earlier attempt. Its lease may have ended since, so it must be renewed
+    /// True if the response may describe an earlier attempt. The lease may have expired since, so it must be renewed
     /// first.
     is_repeated: bool,
 }
@@ -268,8 +266,8 @@ impl RegistrationTask {
         self.deregister().await
     }
 
-    /// Registers the current record and retries until that succeeds or can't succeed. If an earlier lease is still
-    /// held, until `held`, this reports when it is lost.
+    /// Registers the current record, retrying until success or a permanent error. Publishes `Lost` if `held`, the
+    /// deadline of the previous lease, passes during a call.
     async fn register(&mut self, held: Option<Moment>) -> Result<Registered, Error> {
         let longest_pause = PAUSE_MAX.min(self.ttl / 4);
         let mut pauses = self.client.pauses(longest_pause);
@@ -428,7 +426,7 @@ impl RegistrationTask {
     }
 }
 
-/// Waits for `call`. If the deadline passes before that, runs `passed` and continues to wait.
+/// Awaits `call`. If `deadline` passes first, runs `passed` and keeps waiting.
 async fn with_deadline<T>(deadline: Option<Moment>, call: impl Future<Output = T>, passed: impl FnOnce()) -> T {
     let Some(deadline) = deadline else {
         return call.await;
@@ -443,7 +441,7 @@ async fn with_deadline<T>(deadline: Option<Moment>, call: impl Future<Output = T
     }
 }
 
-/// Returns whether a retry can't succeed.
+/// Returns whether the error is permanent.
 fn is_final(error: &Error) -> bool {
     // The format becomes active once all nodes are upgraded.
     if error.reason() == Some(Reason::FormatNotActive) {

@@ -19,11 +19,11 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// The time limit for retries of a write. The cluster recognizes a `request_id` for 60 s.
 pub(crate) const WRITE_RETRY_MAX: Duration = Duration::from_secs(50);
-/// The time for which a `request_id` is certainly remembered. After that, newer ones may have replaced it.
+/// The minimum time for which the cluster remembers a `request_id`. After that, newer ids may evict it.
 const REMEMBERED_MIN: Duration = Duration::from_secs(10);
 /// The minimum time for an attempt. If less is left, the call fails without another attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(100);
-/// The maximum number of attempts of one call. Normally the deadline ends the call long before.
+/// The maximum number of attempts of one call. Normally the deadline passes long before.
 const ATTEMPTS_MAX: u32 = 1_000;
 
 /// The kind of a call. Calls of both kinds can be repeated, because writes have a `request_id`.
@@ -175,8 +175,8 @@ impl Attempts {
         }
     }
 
-    /// Adds the outcome of a write to the error. It is unknown if any attempt may have been applied, unless the state
-    /// machine rejected the write: all attempts share that outcome, while it is remembered.
+    /// Adds a write's outcome to the error. The outcome is unknown if any attempt may have been applied, unless the
+    /// state machine rejected the write: a rejection covers all attempts while the `request_id` is remembered.
     pub(crate) fn with_known_outcome(&self, error: Error, now: Instant) -> Error {
         let is_shared = error.is_rejection() && now.saturating_duration_since(self.started) <= REMEMBERED_MIN;
         match self.kind {

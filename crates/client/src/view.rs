@@ -11,7 +11,7 @@ fn key_of(key: &v1::InstanceKey) -> Key {
     (key.namespace.clone(), key.service.clone(), key.id.clone())
 }
 
-/// The instances that match a watch's selector, ordered by key. A view changes by complete steps only, so it never
+/// The instances that match a watch's selector, ordered by key. A view applies each `Step` atomically, so it never
 /// shows a state that didn't exist.
 #[derive(Clone, Debug, Default)]
 pub struct View {
@@ -80,7 +80,7 @@ impl View {
                     self.instances.remove(&key_of(key));
                 }
             }
-            // This kind belongs to a later version, so the view can't apply it.
+            // A newer server sent a kind of change that this client doesn't know.
             change::Kind::Unspecified => tracing::warn!(kind = change.kind, "ignoring a change of unknown kind"),
         }
     }

@@ -1,6 +1,7 @@
-//! A watch that continues at another node when its own fails.
+//! A watch that fails over between nodes.
 //!
-//! The watcher collects the messages of a step until it is complete (`more` = false), and only then updates its view.
+//! A *step* is a snapshot or a set of changes that must be applied atomically, and may span several messages. The
+//! watcher buffers messages until one has `more` unset, and only then updates its view.
 //! After a failure, it drops an incomplete step and opens the watch at the next node, from the position of the last
 //! complete step.
 
@@ -17,7 +18,7 @@ use crate::{clock::Moment, endpoints::Endpoint, error::Error, handle::Client, no
 
 /// The interval at which nodes send `PROGRESS` messages if the request specifies none.
 const PROGRESS_DEFAULT: Duration = Duration::from_secs(2);
-/// The number of missed progress intervals after which the watcher leaves a node.
+/// The number of missed progress intervals after which the watcher fails over.
 const MISSED_MAX: u32 = 4;
 /// The minimum time limit for the first message. It must allow for a node that hasn't reached the requested position
 /// yet.
@@ -27,7 +28,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of messages in one step, each of up to 2 MiB. No valid step reaches it.
 const STAGED_MAX: usize = 100_000;
 
-/// Changes that must be applied together. Only the states before and after a step existed.
+/// Changes that must be applied atomically. A partly applied step may show a state that never existed.
 #[derive(Clone, Debug)]
 pub struct Step {
     /// True for a snapshot, which contains all matching instances and replaces the view.
@@ -275,7 +276,7 @@ impl Watcher {
         }
     }
 
-    /// Leaves the node after an error. Returns the error if no other node can serve the watch either.
+    /// Fails over to the next node, or returns the error if it is permanent.
     fn interrupt(&mut self, node: Node, error: Error) -> Result<WatchEvent, Error> {
         self.stream = None;
         self.pending = None;
@@ -296,7 +297,7 @@ impl Watcher {
         Ok(WatchEvent::Interrupted(error))
     }
 
-    /// Returns the time without a message after which the watcher leaves a node.
+    /// Returns the time without a message after which the watcher fails over.
     fn progress_timeout(&self) -> Duration {
         self.request
             .progress_interval
@@ -319,7 +320,7 @@ fn no_response(endpoint: String, waited: Duration) -> Error {
     }
 }
 
-/// Returns whether no other node can serve the watch either.
+/// Returns whether the error is permanent, so that failing over wouldn't help.
 fn is_final(error: &Error) -> bool {
     match error {
         Error::Incomplete { .. } => true,

@@ -1,4 +1,4 @@
-//! Tests of selection, paging, counts, and the difference between two versions.
+//! Tests of selection, paging, counts, and the difference between two states.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Tests that a state survives its conversion to items, and that contradictory items are rejected.
+//! Tests that a state round-trips through snapshot items, and that inconsistent items are rejected.
 
 use super::*;
 use crate::{
@@ -44,7 +44,7 @@ fn read(items: Vec<SnapshotItem>) -> Result<State, InvalidSnapshot> {
     State::from_items(items.into_iter().map(Ok))
 }
 
-/// Returns the items of a state, one of which is replaced by others or removed.
+/// Returns valid snapshot items, with the item at `index` replaced by the result of `change`.
 fn with(index: usize, change: impl FnOnce(SnapshotItem) -> Vec<SnapshotItem>) -> Vec<SnapshotItem> {
     let mut items = filled();
     let item = items.remove(index);
@@ -223,7 +223,7 @@ fn contradictory_items_are_rejected() {
     }
 }
 
-/// Expects that the items are rejected with this problem, or accepted if it is empty.
+/// Asserts that the items are rejected with `problem`, or accepted if `problem` is empty.
 fn expect_problem(items: Vec<SnapshotItem>, problem: &str) {
     let shown = format!("{items:#?}");
     match read(items) {

@@ -1,7 +1,7 @@
 //! Many watches on one stream.
 //!
-//! One task reads the requests and owns a task for each watch. All of them send through the same [`ResponseSender`]. When the
-//! client closes its side, the watches continue, and the stream ends with the last of them.
+//! One task reads the requests and owns a task for each watch. All tasks share one [`ResponseSender`]. If the client
+//! half-closes the stream, the watches continue, and the stream closes when the last watch terminates.
 //!
 //! The task that reads the requests also sends the CANCELED message of each watch, after it has removed the watch from
 //! its list. A client that has received this message can therefore reuse the watch id immediately.
@@ -56,7 +56,7 @@ struct WatchManyStream {
     responses: ResponseSender<raw::SharedWatchResponse>,
     /// The open watches by id, with the tokens that cancel them.
     open: BTreeMap<i64, CancellationToken>,
-    /// The tasks of the watches. Each returns the watch id and the reason why the watch ended.
+    /// One task per watch. Each returns the watch id and the reason why the watch terminated.
     tasks: JoinSet<(i64, WatchEnd)>,
 }
 
@@ -72,7 +72,7 @@ impl WatchManyStream {
                 }
                 () = self.responses.closed() => return Ok(()),
                 Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
-                    // Every task returns a result, because a panic would have ended the process.
+                    // Joining can't fail, because a panic aborts the process.
                     if let Ok((watch_id, end)) = ended {
                         self.open.remove(&watch_id);
                         self.unless_stopped(self.send_end(watch_id, end)).await;
@@ -91,7 +91,7 @@ impl WatchManyStream {
         let (watch_id, wanted) = match request {
             WatchMany::Create { watch_id, watch } => (watch_id, watch),
             WatchMany::Cancel { watch_id } => {
-                // A watch that isn't open has ended, and its client has received CANCELED.
+                // If the watch has already terminated, the client has been sent CANCELED.
                 if let Some(cancel) = self.open.get(&watch_id) {
                     cancel.cancel();
                 }
@@ -189,7 +189,6 @@ impl WatchManyStream {
     }
 }
 
-/// Runs one watch from its start to its end.
 async fn run_watch(
     node: Node,
     responses: ResponseSender<raw::SharedWatchResponse>,

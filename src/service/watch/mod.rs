@@ -1,8 +1,10 @@
 //! The Watch and WatchMany calls.
 //!
+//! A *step* is a set of changes that a client applies atomically: one revision, or several combined.
+//!
 //! Each watch is a task. It takes one step at a time from the hub, splits the step into messages, and sends them when
 //! the stream's buffer has space. The hub's queue limits what accumulates for a slow client. A client that reads
-//! nothing occupies a few messages and one version of the registry until its stream is closed.
+//! nothing retains a few messages and at most one snapshot of the registry until its stream is closed.
 
 mod many;
 mod running_watch;

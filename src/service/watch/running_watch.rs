@@ -31,46 +31,45 @@ use crate::{
     },
 };
 
-/// The number of changes at which no more waiting revisions are joined to a step.
+/// The number of changes at which a step stops taking further queued revisions.
 const JOINED_MAX: usize = 1_000;
-/// The batching window for each open watch of the node. A watch that was just sent changes waits for its window to end,
-/// so that the next message contains everything that happens meanwhile. A watch that has been quiet doesn't wait.
+/// The batching window grows by this much per open watch on the node. After sending changes, a watch waits out the
+/// window, so that its next message contains everything that happened meanwhile. An idle watch doesn't wait.
 const WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
 /// The maximum batching window.
 const WINDOW_MAX: Duration = Duration::from_millis(20);
-/// The minimum number of changes in a delivery to a busy watch.
+/// A watch counts as busy only if a delivery has at least this many changes.
 const BUSY_CHANGES: u32 = 4;
-/// The maximum time per change since the previous message to a busy watch. When watches are busy, the processor usually
-/// is too. Their longer batching window leaves more of it to the clients that write.
+/// A watch counts as busy only if its changes are at most this far apart on average. Busy watches get a longer
+/// batching window, which leaves more CPU time for writes.
 const BUSY_GAP: Duration = Duration::from_millis(2);
-/// The batching window of a busy watch for each open watch of the node.
+/// Replaces `WINDOW_PER_WATCH` for a busy watch.
 const BUSY_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
 /// The maximum batching window of a busy watch.
 const BUSY_WINDOW_MAX: Duration = Duration::from_millis(50);
 /// The minimum batching window. A shorter one isn't worth a timer.
 const WINDOW_MIN: Duration = Duration::from_millis(1);
-/// The minimum interval between checks of the age.
+/// The minimum interval between `max_age` checks.
 const AGE_CHECK_MIN: Duration = Duration::from_millis(5);
 
-/// The reason why a watch ended.
+/// The reason why a watch terminated.
 #[derive(Debug)]
 pub(super) enum WatchEnd {
     /// The client cancelled the watch.
     Cancelled,
     /// The client has disconnected.
     Disconnected,
-    /// An error, which the client is sent.
+    /// The watch failed with an error to send to the client.
     Failed(Box<ApiError>),
 }
 
-/// The last time at which the view was complete, and the age of the node's state at that time.
+/// The last time at which the watcher was caught up, and the age of the node's state at that time.
 #[derive(Clone, Copy, Debug)]
 struct Complete {
     at: Instant,
     age: Option<Duration>,
 }
 
-/// An open watch.
 #[derive(Debug)]
 pub(super) struct RunningWatch {
     node: NodeHandle,
@@ -84,7 +83,7 @@ pub(super) struct RunningWatch {
     max_age: Option<Duration>,
     complete: Complete,
     sent_at: Instant,
-    /// The batching window before the next message. It is set when the changes just sent were all that was waiting.
+    /// The batching window before the next message. Set only if the last delivery drained the queue.
     batching_window: Option<Duration>,
 }
 
@@ -115,7 +114,7 @@ impl RunningWatch {
                 return Err(no_quorum(&node));
             }
         }
-        // Read the age before the watch starts. The version that the watch starts with can only be fresher.
+        // Read the age before the watch starts. The state that the watch starts with can only be fresher.
         let complete = Complete {
             at: Instant::now(),
             age: node.age(),
@@ -136,7 +135,7 @@ impl RunningWatch {
         })
     }
 
-    /// Sends messages until the watch ends.
+    /// Sends messages until the watch terminates.
     pub(super) async fn run(
         mut self,
         responses: &ResponseSender<raw::SharedWatchResponse>,
@@ -317,7 +316,7 @@ impl RunningWatch {
     /// Otherwise it keeps ageing from the last time at which nothing was waiting.
     fn note_complete(&mut self) {
         let node = &self.node.0;
-        // In this order, changes between the calls can only make the age too high.
+        // Read the age before the revision, so that a concurrent change can only overestimate the age.
         let complete = Complete {
             at: Instant::now(),
             age: node.age(),
@@ -334,7 +333,7 @@ impl RunningWatch {
     }
 }
 
-/// Returns whether a watch is busy that gets this many changes this long after the previous message.
+/// Returns whether the change rate makes a watch busy. `after` is the time since the previous message.
 fn is_busy(changes: usize, after: Duration) -> bool {
     let changes = u32::try_from(changes).unwrap_or(u32::MAX);
     changes >= BUSY_CHANGES && after <= BUSY_GAP.saturating_mul(changes)
@@ -352,7 +351,7 @@ fn batching_window(watches: usize, busy: bool) -> Duration {
     per_watch.saturating_mul(watches).min(max)
 }
 
-/// Returns the time until the next multiple of `batching_window` since the node's start. Skips a multiple that is less than a
+/// Returns the time until `uptime` reaches the next multiple of `batching_window`. Skips a multiple that is less than a
 /// quarter of `batching_window` away.
 fn until_window_end(uptime: Duration, batching_window: Duration) -> Duration {
     let earliest = uptime + batching_window / 4;

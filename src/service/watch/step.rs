@@ -1,4 +1,4 @@
-//! Splits the steps of a watch into messages of limited size.
+//! Splits a step (changes that a client applies atomically) into messages of limited size.
 
 use bytes::Bytes;
 
@@ -37,7 +37,6 @@ fn reason_to_proto(reason: Option<GoneReason>) -> v1::change::Reason {
     }
 }
 
-/// Returns the reason for a reset as the API defines it.
 pub(super) fn reset_to_proto(reason: ResetReason) -> v1::Reset {
     let reason = match reason {
         ResetReason::Compacted => v1::reset::Reason::Compacted,
@@ -49,8 +48,8 @@ pub(super) fn reset_to_proto(reason: ResetReason) -> v1::Reset {
 
 /// The changes of one message.
 ///
-/// `shared` contains them if other watchers get the same message, so that it is encoded only once. Otherwise `own`
-/// contains them one by one. They share their bytes with the records, so buffering them takes little memory.
+/// If other watchers get the same message, `shared` holds the changes, encoded once. Otherwise `own` holds one buffer
+/// per change. These buffers share their bytes with the records, so they take little memory.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) shared: Bytes,

@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// Reads a GetStateHash. Returns the requested log index, or `None` for the last applied one.
+/// Parses a GetStateHash request. Returns the requested log index, or `None` for the last applied one.
 ///
 /// # Errors
 /// The index is negative.
@@ -21,7 +21,7 @@ pub fn get_state_hash(request: &v1::GetStateHashRequest) -> Result<Option<LogInd
     })
 }
 
-/// Reads a GetSettings.
+/// Parses a GetSettings request.
 ///
 /// # Errors
 /// Lists all violations.

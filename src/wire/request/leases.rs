@@ -22,7 +22,7 @@ pub struct GetLease {
     pub page: Page,
 }
 
-/// Reads a GetLease.
+/// Parses a GetLease request.
 ///
 /// # Errors
 /// Lists all violations.
@@ -51,7 +51,7 @@ pub struct ListLeases {
     pub page: Page,
 }
 
-/// Reads a ListLeases.
+/// Parses a ListLeases request.
 ///
 /// # Errors
 /// Lists all violations.
@@ -72,16 +72,16 @@ pub fn list_leases(request: &v1::ListLeasesRequest) -> Result<ListLeases, FieldE
 /// A request to renew leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renew {
-    /// The number of the request, which the response repeats.
+    /// The request's sequence number, which the response echoes.
     pub seq: i64,
-    /// The ids in the order of the request, possibly with duplicates. `None` stands for a number that can't be an id.
-    /// Its result is NOT_FOUND, so that it doesn't affect the other leases.
+    /// The ids in request order, possibly with duplicates. An invalid id is `None` and yields NOT_FOUND without
+    /// affecting the other leases.
     pub lease_ids: Vec<Option<LeaseId>>,
-    /// The numbers in the request, which the response repeats.
+    /// The ids as the client sent them, which the response echoes.
     pub requested_ids: Vec<i64>,
 }
 
-/// Reads a Renew.
+/// Parses a Renew request.
 ///
 /// # Errors
 /// The request has too many ids.

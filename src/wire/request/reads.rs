@@ -69,7 +69,7 @@ pub struct Get {
     pub read: ReadOptions,
 }
 
-/// Reads a Get.
+/// Parses a Get request.
 ///
 /// # Errors
 /// Lists all violations.
@@ -92,7 +92,7 @@ pub struct List {
     pub page: Page,
 }
 
-/// Reads a List.
+/// Parses a List request.
 ///
 /// # Errors
 /// Lists all violations.
@@ -129,7 +129,7 @@ pub struct ListServices {
     pub page: Page,
 }
 
-/// Reads a ListServices.
+/// Parses a ListServices request.
 ///
 /// # Errors
 /// Lists all violations.
@@ -170,7 +170,7 @@ pub struct ListNamespaces {
     pub page: Page,
 }
 
-/// Reads a ListNamespaces.
+/// Parses a ListNamespaces request.
 ///
 /// # Errors
 /// Lists all violations.

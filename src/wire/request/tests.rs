@@ -17,7 +17,7 @@ fn write(message: WriteRequest) -> Result<Request, FieldErrors> {
     write_with(message, generated_id)
 }
 
-/// Checks a write, and asserts that other nodes read the same one from the log.
+/// Validates a write, and asserts that it round-trips through the log encoding.
 fn write_with(message: WriteRequest, random_id: impl FnMut() -> InstanceId) -> Result<Request, FieldErrors> {
     let write = Write::new(message, random_id)?;
     assert_eq!(Write::decode(write.encoded.clone()).unwrap(), write);

@@ -20,7 +20,7 @@ pub const PROGRESS_MAX: Duration = Duration::from_secs(3_600);
 /// The default for the maximum age of a watch's view.
 pub const MAX_AGE_DEFAULT: Duration = Duration::from_secs(10);
 /// The minimum that a client can set as the maximum age. Nodes request a read index about every 500 ms, so a lower
-/// limit would end watches on healthy nodes.
+/// limit would terminate watches on healthy nodes.
 pub const MAX_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// The start of a watch.
@@ -43,11 +43,11 @@ pub struct Watch {
     pub start: WatchStart,
     /// The interval of progress messages while nothing changes.
     pub progress_interval: Duration,
-    /// The age of the node's state at which the watch ends. `None` means no limit.
+    /// The maximum age of the node's state before the watch fails, or `None` for no limit.
     pub max_age: Option<Duration>,
 }
 
-/// Reads a Watch. `path` is its path in the request: [`Path::Root`], or `create.watch` in a WatchMany.
+/// Parses a Watch request. `path` is its path in the request: [`Path::Root`], or `create.watch` in a WatchMany.
 ///
 /// # Errors
 /// Lists all violations.
@@ -62,10 +62,10 @@ pub enum WatchMany {
     Create {
         /// The id of the watch on the stream. It can be invalid if `watch` is an error.
         watch_id: i64,
-        /// The watch, or its violations, which end this watch but not the stream.
+        /// The watch, or its validation errors, which fail this watch but leave the stream open.
         watch: Result<Watch, FieldErrors>,
     },
-    /// Ends a watch.
+    /// Cancels a watch.
     Cancel {
         /// The id of the watch.
         watch_id: i64,
@@ -75,8 +75,7 @@ pub enum WatchMany {
 /// Reads a request on a WatchMany stream.
 ///
 /// # Errors
-/// The request contains no action that this version knows. There is no watch that could report this, so it ends the
-/// stream.
+/// The request contains no known action. The error belongs to no single watch, so it terminates the stream.
 pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldErrors> {
     use v1::watch_many_request::Request;
     let root = Path::Root;

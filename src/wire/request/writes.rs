@@ -61,7 +61,7 @@ impl Write {
         })
     }
 
-    /// Returns the write with which the leader raises the format.
+    /// Creates the write that upgrades the cluster's format.
     #[must_use]
     pub fn set_format(format: Format) -> Self {
         let (encoded, _) = encode(&WriteRequest::SetFormat(format_to_proto(&format)), None);
