@@ -234,7 +234,7 @@ impl KeepAliveArgs {
                     }
                     session.output.flush()?;
                 }
-                Some(KeepAliveEvent::Hop(error)) => {
+                Some(KeepAliveEvent::NodeFailed(error)) => {
                     if !std::mem::replace(&mut interrupted, true) {
                         session.output.recoverable_error("trying another node", &error);
                     }

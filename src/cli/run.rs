@@ -193,12 +193,12 @@ impl Presence {
 
     /// Retries until the local address is known, because names may resolve only after the command has started.
     async fn wait_for_record(&mut self, session: &mut Session) -> v1::Instance {
-        let mut told = false;
+        let mut reported = false;
         loop {
             match self.record(session).await {
                 Ok(instance) => return instance,
                 Err(problem) => {
-                    if !std::mem::replace(&mut told, true) {
+                    if !std::mem::replace(&mut reported, true) {
                         session
                             .output
                             .note(&format!("{problem}; not registered yet, trying again"));

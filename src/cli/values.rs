@@ -319,11 +319,11 @@ mod tests {
 
     #[test]
     fn printed_position_can_be_parsed() {
-        let told = v1::Position {
+        let original = v1::Position {
             cluster_id: "00000000deadbeef".into(),
             revision: 42,
         };
-        let read: PositionArg = position(&told).to_string().parse().expect("valid");
+        let read: PositionArg = position(&original).to_string().parse().expect("valid");
         assert_eq!(read.cluster_id.as_deref(), Some("00000000deadbeef"));
         assert_eq!(read.revision, 42);
         assert_eq!("42".parse::<PositionArg>().map(|read| read.cluster_id), Ok(None));

@@ -64,14 +64,14 @@ pub enum BootstrapError {
     },
     /// The name of the node at an address doesn't match `--initial-cluster`.
     #[error(
-        "the node at {address} is named {said:?}, but --initial-cluster lists it as {listed}: check the names and \
+        "the node at {address} is named {reported:?}, but --initial-cluster lists it as {listed}: check the names and \
          addresses"
     )]
     OtherName {
         /// The address.
         address: String,
         /// The name that the node reports.
-        said: String,
+        reported: String,
         /// The name in the list.
         listed: NodeName,
     },
@@ -271,7 +271,7 @@ async fn ask_all(
     ours: Option<ClusterId>,
 ) -> Result<Option<Vec<String>>, BootstrapError> {
     let mut client_addresses = vec![String::new(); listed.len()];
-    let mut said = tokio::time::Instant::now();
+    let mut last_logged = tokio::time::Instant::now();
     loop {
         let mut missing = BTreeSet::new();
         for ((node_id, (name, address)), client_address) in (1..).zip(listed).zip(&mut client_addresses) {
@@ -300,8 +300,8 @@ async fn ask_all(
         if first && missing.is_empty() {
             return Ok(Some(client_addresses));
         }
-        if said.elapsed() >= LOG_INTERVAL {
-            said = tokio::time::Instant::now();
+        if last_logged.elapsed() >= LOG_INTERVAL {
+            last_logged = tokio::time::Instant::now();
             tracing::info!(?missing, "waiting for the nodes of the initial cluster");
         }
         if first {
@@ -397,7 +397,7 @@ fn check_hello(
     if hello.name != listed.as_str() {
         return Err(BootstrapError::OtherName {
             address: address.to_owned(),
-            said: hello.name.clone(),
+            reported: hello.name.clone(),
             listed: listed.clone(),
         });
     }
@@ -429,7 +429,7 @@ fn check_same_cluster(hello: &HelloResponse, member: &Member, ours: ClusterId) -
     if hello.name != member.name.as_str() {
         return Err(BootstrapError::OtherName {
             address: member.peer_address.clone(),
-            said: hello.name.clone(),
+            reported: hello.name.clone(),
             listed: member.name.clone(),
         });
     }

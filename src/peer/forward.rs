@@ -204,7 +204,7 @@ async fn serve(
         if pending.len() >= IN_FLIGHT_MAX {
             pending.retain(|_, answer| !answer.is_closed());
         }
-        let room = pending.len() < IN_FLIGHT_MAX;
+        let has_capacity = pending.len() < IN_FLIGHT_MAX;
         tokio::select! {
             answered = inbound.message() => match answered {
                 Ok(Some(ForwardResponse { seq, response, clock_ns })) => {
@@ -217,7 +217,7 @@ async fn serve(
                 }
                 Ok(None) | Err(_) => break,
             },
-            slot = outbound.reserve(), if head.is_some() && room => {
+            slot = outbound.reserve(), if head.is_some() && has_capacity => {
                 let Ok(slot) = slot else { break };
                 if let Some(job) = head.take().filter(Job::claim) {
                     *seq += 1;

@@ -148,25 +148,25 @@ mod tests {
                     sender.send(append).expect("the test receives all appends");
                 }
             });
-            let mut line = Self { input, output };
-            line.put(notice(0));
-            assert_eq!(line.sent().await, [(0, 0)], "the first append never waits");
-            line
+            let mut stream = Self { input, output };
+            stream.put(notice(0));
+            assert_eq!(stream.sent().await, [(0, 0)], "the first append never waits");
+            stream
         }
 
         /// Creates a stream that has started to delay notices. Returns the stream and the index of its last
         /// record. The follower knows that this record is committed.
-        async fn in_company() -> (Self, u64) {
-            let mut line = Self::begun().await;
+        async fn delaying_notices() -> (Self, u64) {
+            let mut stream = Self::begun().await;
             let last = u64::from(FOLLOWED_NOTICES_MIN);
             for index in 1..=last {
-                line.put(notice(index));
-                assert_eq!(line.sent().await, [(0, index)], "records must follow more notices");
+                stream.put(notice(index));
+                assert_eq!(stream.sent().await, [(0, index)], "records must follow more notices");
                 tokio::time::advance(SOON).await;
-                line.put(records(index, index));
-                assert_eq!(line.sent().await, [(1, index)]);
+                stream.put(records(index, index));
+                assert_eq!(stream.sent().await, [(1, index)]);
             }
-            (line, last)
+            (stream, last)
         }
 
         fn put(&self, append: Append) {
@@ -190,47 +190,47 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn notice_is_sent_immediately_in_quiet_cluster() {
-        let mut line = TestStream::begun().await;
+        let mut stream = TestStream::begun().await;
         for index in 1..20 {
-            line.put(records(index - 1, index - 1));
-            assert_eq!(line.sent().await, [(1, index - 1)]);
-            line.put(notice(index));
-            assert_eq!(line.sent().await, [(0, index)]);
+            stream.put(records(index - 1, index - 1));
+            assert_eq!(stream.sent().await, [(1, index - 1)]);
+            stream.put(notice(index));
+            assert_eq!(stream.sent().await, [(0, index)]);
             tokio::time::advance(LATE).await;
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn notice_is_merged_with_following_records() {
-        let (mut line, last) = TestStream::in_company().await;
+        let (mut stream, last) = TestStream::delaying_notices().await;
         for index in last + 1..last + 9 {
-            line.put(notice(index));
-            assert_eq!(line.sent().await, [], "the notice waits");
+            stream.put(notice(index));
+            assert_eq!(stream.sent().await, [], "the notice waits");
             tokio::time::advance(SOON).await;
-            line.put(records(index, index));
-            assert_eq!(line.sent().await, [(1, index)]);
+            stream.put(records(index, index));
+            assert_eq!(stream.sent().await, [(1, index)]);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn notices_stop_waiting_after_a_timeout() {
-        let (mut line, last) = TestStream::in_company().await;
-        line.put(notice(last + 1));
-        assert_eq!(line.sent().await, []);
+        let (mut stream, last) = TestStream::delaying_notices().await;
+        stream.put(notice(last + 1));
+        assert_eq!(stream.sent().await, []);
         tokio::time::advance(SOON).await;
-        line.put(notice(last + 2));
-        assert_eq!(line.sent().await, [], "the later notice replaces the earlier one");
+        stream.put(notice(last + 2));
+        assert_eq!(stream.sent().await, [], "the later notice replaces the earlier one");
         tokio::time::advance(2 * NOTICE_DELAY_MAX - SOON).await;
-        assert_eq!(line.sent().await, [(0, last + 2)], "counted from the earlier notice");
+        assert_eq!(stream.sent().await, [(0, last + 2)], "counted from the earlier notice");
 
-        line.put(records(last + 2, last + 2));
-        line.put(notice(last + 3));
-        assert_eq!(line.sent().await, [(1, last + 2), (0, last + 3)]);
+        stream.put(records(last + 2, last + 2));
+        stream.put(notice(last + 3));
+        assert_eq!(stream.sent().await, [(1, last + 2), (0, last + 3)]);
         tokio::time::advance(SOON).await;
-        line.put(records(last + 3, last + 3));
-        line.put(notice(last + 4));
+        stream.put(records(last + 3, last + 3));
+        stream.put(notice(last + 4));
         assert_eq!(
-            line.sent().await,
+            stream.sent().await,
             [(1, last + 3), (0, last + 4)],
             "records must follow several notices again"
         );
@@ -238,13 +238,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn waiting_notice_is_sent_when_stream_ends() {
-        let (mut line, last) = TestStream::in_company().await;
-        line.put(notice(last + 1));
-        assert_eq!(line.sent().await, []);
-        let TestStream { input, mut output } = line;
+        let (mut stream, last) = TestStream::delaying_notices().await;
+        stream.put(notice(last + 1));
+        assert_eq!(stream.sent().await, []);
+        let TestStream { input, mut output } = stream;
         drop(input);
-        let told = output.recv().await.expect("the waiting notice is sent");
-        assert_eq!(told.leader_commit, Some(log_id(1, last + 1)));
+        let notice = output.recv().await.expect("the waiting notice is sent");
+        assert_eq!(notice.leader_commit, Some(log_id(1, last + 1)));
         assert!(output.recv().await.is_none());
     }
 }

@@ -72,14 +72,14 @@ pub(super) struct ConnectionFactory {
 }
 
 impl ConnectionFactory {
-    fn line(&self, target: u64, address: &NodeAddress, lane: ConnectionClass) -> RaftConnection {
+    fn connection(&self, target: u64, address: &NodeAddress, class: ConnectionClass) -> RaftConnection {
         if !address.peer_address.is_empty() {
             self.peers.set_address(NodeId(target), &address.peer_address);
         }
         RaftConnection {
             node_id: self.node_id,
             target: NodeId(target),
-            lane,
+            class,
             peers: Arc::clone(&self.peers),
             acknowledgements: Arc::clone(&self.acknowledgements),
             disks: Arc::clone(&self.disks),
@@ -91,15 +91,15 @@ impl RaftNetworkFactory<TypeConfig> for ConnectionFactory {
     type Network = RaftConnection;
 
     async fn new_client(&mut self, target: u64, node: &NodeAddress) -> RaftConnection {
-        self.line(target, node, ConnectionClass::Log)
+        self.connection(target, node, ConnectionClass::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &NodeAddress) -> RaftConnection {
-        self.line(target, node, ConnectionClass::Control)
+        self.connection(target, node, ConnectionClass::Control)
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &NodeAddress) -> RaftConnection {
-        self.line(target, node, ConnectionClass::Snapshot)
+        self.connection(target, node, ConnectionClass::Snapshot)
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) struct RaftConnection {
     node_id: NodeId,
     target: NodeId,
     /// The connection for appends. Votes and leadership transfers always use [`ConnectionClass::Control`].
-    lane: ConnectionClass,
+    class: ConnectionClass,
     peers: Arc<Peers>,
     acknowledgements: Arc<Acknowledgements>,
     disks: Arc<Disks>,
@@ -187,7 +187,7 @@ impl RaftConnection {
         });
         let mut client = self
             .peers
-            .client(self.target, self.lane)
+            .client(self.target, self.class)
             .map_err(|error| unreachable(&error))?;
         let requests = self
             .peers

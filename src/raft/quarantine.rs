@@ -107,9 +107,9 @@ impl Acknowledgements {
         let known = inner.matched.entry(peer.0).or_insert(matched);
         *known = (*known).max(matched);
         let Some(committed) = inner.committed else { return };
-        let for_good = matched.min(committed);
-        if inner.held.get(&peer.0).is_none_or(|held| *held < for_good) {
-            inner.held.insert(peer.0, for_good);
+        let committed_ack = matched.min(committed);
+        if inner.held.get(&peer.0).is_none_or(|held| *held < committed_ack) {
+            inner.held.insert(peer.0, committed_ack);
             inner.stored = false;
         }
     }

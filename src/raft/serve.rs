@@ -143,13 +143,13 @@ impl Raft {
     /// Appends the leader's records. Responds to each append when it is durable, in the order of the requests. The
     /// stream closes after the first append that is rejected.
     pub fn serve_append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
-        let room = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
+        let window = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
         let problem = Arc::new(Mutex::new(None));
         let disk_is_full = CancellationToken::new();
         let line = IncomingAppends {
             from,
             requests,
-            window: Arc::clone(&room),
+            window: Arc::clone(&window),
             problem: Arc::clone(&problem),
             disk_is_full: disk_is_full.clone(),
             heard: Arc::clone(&self.0.heard),
@@ -162,13 +162,13 @@ impl Raft {
         };
         // openraft spawns a task for each stream, which must run on Raft's runtime.
         let _runs_there = self.0.runtime.enter();
-        let room = ResponseWindow {
-            window: room,
+        let open = ResponseWindow {
+            window,
             _open: self.0.append_streams.token(),
         };
         let disks = Arc::clone(&self.0.disks);
         let answers = self.0.core.stream_append(line.into_requests()).map(move |answer| {
-            room.window.add_permits(1);
+            open.window.add_permits(1);
             answer
                 .map(|appended| disks.add_own_status(codec::append_response_to_proto(&appended)))
                 .map_err(stopped)
@@ -397,10 +397,10 @@ impl IncomingAppends {
     }
 
     async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
-        let room = Arc::clone(&self.window);
+        let window = Arc::clone(&self.window);
         // The response releases the permit.
         let next = async {
-            room.acquire().await.ok()?.forget();
+            window.acquire().await.ok()?.forget();
             Some(self.requests.next().await)
         };
         let next = tokio::select! {

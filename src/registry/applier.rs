@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    Change, Command, CommandReply, Outcome, Rejection, RemoveReason, State, due::DueHeap, requests::RequestIndex,
+    Change, Command, CommandReply, Outcome, Rejection, RemoveReason, State, due::ExpiryHeap, requests::RequestIndex,
 };
 use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, Revision};
 
@@ -13,7 +13,7 @@ use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, Revision};
 #[derive(Debug)]
 pub(super) struct Applier<'a> {
     pub(super) state: &'a mut State,
-    pub(super) due: &'a mut DueHeap,
+    pub(super) due: &'a mut ExpiryHeap,
     pub(super) index: &'a mut RequestIndex,
     /// The leader's wall clock, in Unix milliseconds. For information only.
     pub(super) wall_ms: u64,

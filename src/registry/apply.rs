@@ -1,6 +1,6 @@
 //! Applies log entries: first lease time and renewals, then lease expiry, then the commands.
 
-use super::{Applied, Entry, RemoveReason, State, applier::Applier, due::DueHeap, requests::RequestIndex};
+use super::{Applied, Entry, RemoveReason, State, applier::Applier, due::ExpiryHeap, requests::RequestIndex};
 use crate::model::LeaseTime;
 
 /// The maximum number of instances that one entry removes because their leases are due. A lease without instances
@@ -15,7 +15,7 @@ pub const REMOVALS_PER_ENTRY: u32 = 250;
 #[derive(Debug, Default)]
 pub struct Registry {
     state: State,
-    due: DueHeap,
+    due: ExpiryHeap,
     index: RequestIndex,
 }
 
@@ -29,7 +29,7 @@ impl Registry {
     /// Creates a registry that continues from a restored state.
     #[must_use]
     pub fn from_state(state: State) -> Self {
-        let due = DueHeap::of(&state.leases);
+        let due = ExpiryHeap::of(&state.leases);
         let index = RequestIndex::of(&state.requests);
         Self { state, due, index }
     }
@@ -55,7 +55,7 @@ impl Registry {
             wall_ms: entry.wall_ms,
             changes: Vec::new(),
         };
-        applier.end_due_leases();
+        applier.expire_leases();
         let replies = entry.requests.iter().map(|request| applier.run_once(request)).collect();
         let changes = applier.changes;
         self.due.trim(&self.state.leases);
@@ -80,7 +80,7 @@ impl Registry {
 }
 
 impl Applier<'_> {
-    fn end_due_leases(&mut self) {
+    fn expire_leases(&mut self) {
         let mut left = REMOVALS_PER_ENTRY;
         while let Some((deadline, id)) = self.due.earliest(&self.state.leases) {
             let removals = self.state.leases.row(id).map_or(0, |row| row.instances).max(1);

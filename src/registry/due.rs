@@ -21,11 +21,11 @@ const SLACK: usize = 64;
 
 /// A heap with the earliest deadline on top.
 #[derive(Debug, Default)]
-pub(super) struct DueHeap {
+pub(super) struct ExpiryHeap {
     heap: BinaryHeap<Reverse<(LeaseTime, LeaseId)>>,
 }
 
-impl DueHeap {
+impl ExpiryHeap {
     /// Creates a heap with one entry for each lease.
     pub(super) fn of(leases: &Leases) -> Self {
         let heap = leases
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
     use crate::{model::Ttl, registry::holdings::Holding};
 
-    fn grant(leases: &mut Leases, due: &mut DueHeap, deadline: u64) -> LeaseId {
+    fn grant(leases: &mut Leases, due: &mut ExpiryHeap, deadline: u64) -> LeaseId {
         let id = leases.take_next_id();
         let ttl = Ttl::from_ms(1_000).unwrap();
         leases.insert(id, Holding::Shared(Arc::default()), ttl, LeaseTime(deadline));
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn earliest_deadline_and_smallest_id_come_first() {
-        let (mut leases, mut due) = (Leases::default(), DueHeap::default());
+        let (mut leases, mut due) = (Leases::default(), ExpiryHeap::default());
         grant(&mut leases, &mut due, 9);
         let second = grant(&mut leases, &mut due, 5);
         grant(&mut leases, &mut due, 5);
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn renewed_lease_moves_to_its_new_deadline() {
-        let (mut leases, mut due) = (Leases::default(), DueHeap::default());
+        let (mut leases, mut due) = (Leases::default(), ExpiryHeap::default());
         let first = grant(&mut leases, &mut due, 1);
         let second = grant(&mut leases, &mut due, 2);
         leases.renew(&[first], LeaseTime(1));
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn ended_leases_do_not_accumulate() {
-        let (mut leases, mut due) = (Leases::default(), DueHeap::default());
+        let (mut leases, mut due) = (Leases::default(), ExpiryHeap::default());
         grant(&mut leases, &mut due, 0);
         for n in 1..10_000 {
             let id = grant(&mut leases, &mut due, n);

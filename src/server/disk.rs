@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The interval between two checks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The free space below which a disk counts as full, however small the registry is.
 const FULL_BELOW_BYTES: u64 = 96 << 20;
 /// The free space required in addition to 1.25 times the size of the next snapshot.
@@ -71,7 +71,7 @@ pub(super) async fn monitor(node: Node, data: DataDir, log: LogStore, fatal: Fat
             let has_enough = space == DiskSpace::Enough;
             tokio::task::spawn_blocking(move || free_bytes(&looked, has_enough))
         });
-        match tokio::time::timeout(LOOK_EVERY, &mut look).await {
+        match tokio::time::timeout(CHECK_INTERVAL, &mut look).await {
             Ok(Ok(Ok(free))) => {
                 let full_below = full_below(node.raft().next_snapshot_bytes());
                 let next = classify(space, free, full_below);
@@ -89,7 +89,7 @@ pub(super) async fn monitor(node: Node, data: DataDir, log: LogStore, fatal: Fat
         });
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
 }

@@ -130,13 +130,13 @@ impl Ports {
     pub(super) fn open(
         client: TcpListener,
         peer: TcpListener,
-        introducer: BootstrapService,
+        bootstrap_service: BootstrapService,
         raft_runtime: &Handle,
     ) -> Self {
         let (health, health_service) = service::health();
         let ports = Self {
             clients: SwappableApi::new(Api::waiting(health_service.clone()).and(http::waiting_router())),
-            peers: PeerService::new(Arc::new(introducer)),
+            peers: PeerService::new(Arc::new(bootstrap_service)),
             health,
             health_service,
             stop: CancellationToken::new(),

@@ -72,8 +72,8 @@ impl RunningNode {
             opened.has_log,
         );
         let store = opened.identity_writer(&config.name);
-        let introducer = BootstrapService::new(bootstrap_state.clone(), store.clone());
-        let ports = Ports::open(client, peer, introducer, raft_runtime);
+        let bootstrap_service = BootstrapService::new(bootstrap_state.clone(), store.clone());
+        let ports = Ports::open(client, peer, bootstrap_service, raft_runtime);
         // The process is healthy, even before it has a cluster.
         ports.health.set(Readiness::NotReady).await;
 

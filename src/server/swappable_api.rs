@@ -13,7 +13,7 @@ use http::{Request, Response};
 use http_body::Body;
 use tower::Service;
 
-use crate::service::{Answer, Api};
+use crate::service::{Api, ResponseFuture};
 
 /// An [`Api`] that can be replaced at runtime, also for open connections.
 #[derive(Clone)]
@@ -37,13 +37,13 @@ where
 {
     type Response = Response<tonic::body::Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<B>) -> Answer {
+    fn call(&mut self, request: Request<B>) -> ResponseFuture {
         self.0.load().answer(request)
     }
 }

@@ -9,13 +9,13 @@ use tokio::time::Instant;
 
 use crate::{node::Node, raft::Fatal, telemetry};
 
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The stall after which the leadership is transferred. Normally, the proposer's loop runs at least every 100 ms.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
 /// The stall after which the process exits.
 const EXIT_AFTER: Duration = Duration::from_secs(10);
 /// The maximum time for a graceful exit. After that, the process is aborted.
-const END_MAX: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of a leadership transfer.
 const TRANSFER_MAX: Duration = Duration::from_secs(1);
 
@@ -35,10 +35,10 @@ impl Stall {
         }
     }
 
-    /// Returns for how long the counter has stood still. Must be called every [`LOOK_EVERY`]. If a call comes much
+    /// Returns for how long the counter has stood still. Must be called every [`CHECK_INTERVAL`]. If a call comes much
     /// later, the process was suspended or got no processor time, so the counter couldn't change either.
     fn look(&mut self, turns: u64, now: Instant) -> Duration {
-        let passed = now.duration_since(self.looked).min(2 * LOOK_EVERY);
+        let passed = now.duration_since(self.looked).min(2 * CHECK_INTERVAL);
         self.looked = now;
         if turns == self.turns {
             self.lasts += passed;
@@ -71,12 +71,12 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
     fatal.end(format!("the API's threads were stuck for {} s", EXIT_AFTER.as_secs()));
     // The main thread now exits the process. Abort if that thread is stuck as well.
-    tokio::time::sleep(END_MAX).await;
+    tokio::time::sleep(EXIT_TIMEOUT).await;
     telemetry::flush();
     std::process::abort();
 }

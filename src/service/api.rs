@@ -43,7 +43,7 @@ struct Services {
 }
 
 /// The future that returns the response to a request.
-pub type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 impl Api {
@@ -88,7 +88,7 @@ impl Api {
     }
 
     /// Handles a request.
-    pub fn answer<B>(&self, request: Request<B>) -> Answer
+    pub fn answer<B>(&self, request: Request<B>) -> ResponseFuture
     where
         B: HttpBody<Data = Bytes, Error: Into<Error>> + Send + Unpin + 'static,
     {
@@ -127,13 +127,13 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<B>) -> Answer {
+    fn call(&mut self, request: Request<B>) -> ResponseFuture {
         self.answer(request)
     }
 }

@@ -168,7 +168,7 @@ impl<T> Clone for ResponseSender<T> {
 
 impl<T> ResponseSender<T> {
     /// Waits until the stream's buffer has space. Returns `None` if the client has disconnected.
-    pub(super) async fn room(&self) -> Option<mpsc::Permit<'_, T>> {
+    pub(super) async fn reserve(&self) -> Option<mpsc::Permit<'_, T>> {
         self.sender.reserve().await.ok()
     }
 
@@ -177,8 +177,8 @@ impl<T> ResponseSender<T> {
     /// # Errors
     /// The client has disconnected, or reads nothing.
     pub(super) async fn reserve_in_time(&self) -> Result<mpsc::Permit<'_, T>, SendError> {
-        match tokio::time::timeout(STALLED_MAX, self.room()).await {
-            Ok(Some(room)) => Ok(room),
+        match tokio::time::timeout(STALLED_MAX, self.reserve()).await {
+            Ok(Some(permit)) => Ok(permit),
             Ok(None) => Err(SendError::Disconnected),
             Err(_elapsed) => Err(SendError::Stalled),
         }
@@ -311,7 +311,7 @@ mod tests {
     async fn stream_status_follows_all_messages() {
         let answers = ResponseStream::spawn(2, |responses| async move {
             for number in 0..5 {
-                responses.room().await.unwrap().send(number);
+                responses.reserve().await.unwrap().send(number);
             }
             responses.end_with(Status::aborted("first"));
             responses.end_with(Status::aborted("second"));
@@ -327,7 +327,7 @@ mod tests {
     async fn batches_are_flattened() {
         let batches = ResponseStream::spawn(2, |responses| async move {
             for batch in [vec![0, 1], vec![], vec![2]] {
-                responses.room().await.unwrap().send(batch);
+                responses.reserve().await.unwrap().send(batch);
             }
             responses.end_with(Status::aborted("the end"));
         });
@@ -345,7 +345,7 @@ mod tests {
         let answers = ResponseStream::spawn(2, |responses| async move {
             loop {
                 match responses.reserve_in_time().await {
-                    Ok(room) => room.send(7),
+                    Ok(permit) => permit.send(7),
                     Err(no_room) => {
                         responses.end_with(stalled("test").into_status());
                         ended.send(no_room).await.unwrap();
@@ -365,7 +365,7 @@ mod tests {
     #[tokio::test]
     async fn dropped_stream_stops_its_task() {
         let (alive, mut dropped) = mpsc::channel::<()>(1);
-        let answers = ResponseStream::<()>::spawn(1, |_outlet| async move {
+        let answers = ResponseStream::<()>::spawn(1, |_responses| async move {
             let _alive = alive;
             std::future::pending::<()>().await;
         });

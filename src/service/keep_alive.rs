@@ -105,7 +105,7 @@ async fn serve(
     let mut in_flight = FuturesUnordered::new();
     let (mut ids, mut open) = (0, true);
     while open || !in_flight.is_empty() {
-        let room = in_flight.len() < IN_FLIGHT_MAX && ids < IDS_IN_FLIGHT_MAX;
+        let has_capacity = in_flight.len() < IN_FLIGHT_MAX && ids < IDS_IN_FLIGHT_MAX;
         tokio::select! {
             () = &mut stopped => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
             Some(answered) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
@@ -120,15 +120,15 @@ async fn serve(
                 // While a client doesn't read, the node doesn't read its requests either, so its leases expire.
                 tokio::select! {
                     () = &mut stopped => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
-                    room = responses.reserve_in_time() => match room {
-                        Ok(room) => room.send(batch),
+                    permit = responses.reserve_in_time() => match permit {
+                        Ok(permit) => permit.send(batch),
                         Err(SendError::Disconnected) => return Ok(()),
                         Err(SendError::Stalled) => return Err(stalled("renewal stream").into_status()),
                     },
                 }
                 failed.map_or(Ok(()), Err)?;
             }
-            request = requests.message(), if open && room => match request.map_err(stream_error)? {
+            request = requests.message(), if open && has_capacity => match request.map_err(stream_error)? {
                 None => open = false,
                 Some(request) => {
                     let wanted = request::renew(request).map_err(bad_write)?;

@@ -42,7 +42,7 @@ use tonic::service::Routes;
 use tower::util::{MapRequestLayer, MapResponseLayer};
 
 pub use self::{
-    api::{Answer, Api},
+    api::{Api, ResponseFuture},
     forwards::Forwards,
     health::{HealthReporter, HealthService, Readiness, health},
 };

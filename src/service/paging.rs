@@ -64,7 +64,7 @@ impl From<FieldErrors> for PageError {
 
 /// The state of the registry that a page is read from.
 #[derive(Clone, Debug)]
-pub(super) struct PageVersion {
+pub(super) struct PageState {
     pub(super) state: State,
     freshness: Freshness,
     /// The number of the state's pin, if the state is pinned already.
@@ -79,11 +79,11 @@ pub(super) async fn open_page(
     page: &Page,
     options: ReadOptions,
     deadline: Instant,
-) -> Result<PageVersion, PageError> {
+) -> Result<PageState, PageError> {
     let Some(token) = &page.token else {
         let read = read(node, options, deadline).await?;
         let freshness = Freshness::of(&read);
-        return Ok(PageVersion {
+        return Ok(PageState {
             state: read.state,
             freshness,
             pin: None,
@@ -109,7 +109,7 @@ pub(super) async fn open_page(
         Consistency::Linearizable => Freshness::Linearizable,
         Consistency::Stale { .. } => Freshness::Stale(None),
     };
-    Ok(PageVersion {
+    Ok(PageState {
         state,
         freshness,
         pin: Some(token.pin_id),
@@ -117,7 +117,7 @@ pub(super) async fn open_page(
     })
 }
 
-impl PageVersion {
+impl PageState {
     pub(super) fn header<'a>(&self, node: &'a Node) -> Header<'a> {
         header(node, self.state.revision(), self.freshness)
     }

@@ -197,9 +197,8 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, OpenError> {
             found,
             known: identity::FORMAT,
         }),
-        Err(Unreadable::Damaged(problem)) => Err(OpenError::InvalidSnapshot(Corruption::new(
-            path.display().to_string(),
-            problem,
-        ))),
+        Err(Unreadable::Damaged(problem)) => {
+            Err(OpenError::Corrupt(Corruption::new(path.display().to_string(), problem)))
+        }
     }
 }

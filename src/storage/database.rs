@@ -164,7 +164,7 @@ impl Database {
 
     fn corrupt_marker(&self, key: [u8; 1], problem: &'static str) -> StorageError {
         let place = format!("{}, marker '{}'", self.path.display(), key.escape_ascii());
-        StorageError::InvalidSnapshot(Corruption::new(place, problem))
+        StorageError::Corrupt(Corruption::new(place, problem))
     }
 
     /// Returns a reader for the records in `range` as they are now. Later writes and purges don't affect it. It doesn't
@@ -234,10 +234,7 @@ impl Database {
 
     fn failed(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
         if error.kind() == ErrorKind::Corruption {
-            return StorageError::InvalidSnapshot(Corruption::new(
-                self.path.display().to_string(),
-                error.into_string(),
-            ));
+            return StorageError::Corrupt(Corruption::new(self.path.display().to_string(), error.into_string()));
         }
         StorageError::Failed {
             path: self.path.clone(),
@@ -253,12 +250,12 @@ fn open_error(path: &Path, error: &rocksdb::Error, torn: Option<&str>) -> OpenEr
     let path = path.to_owned();
     let source: Arc<dyn Error + Send + Sync> = Arc::new(error.clone());
     match error.kind() {
-        ErrorKind::Corruption => OpenError::InvalidSnapshot(Corruption::new(place, message)),
+        ErrorKind::Corruption => OpenError::Corrupt(Corruption::new(place, message)),
         // A file that the manifest lists is missing, or the database is missing although it must exist.
-        ErrorKind::InvalidArgument | ErrorKind::NotFound => OpenError::InvalidSnapshot(Corruption::new(place, message)),
+        ErrorKind::InvalidArgument | ErrorKind::NotFound => OpenError::Corrupt(Corruption::new(place, message)),
         ErrorKind::IOError if says_disk_full(&message) => OpenError::DiskFull { path, source },
         ErrorKind::IOError if message.contains("No such file or directory") => {
-            OpenError::InvalidSnapshot(Corruption::new(place, message))
+            OpenError::Corrupt(Corruption::new(place, message))
         }
         ErrorKind::IOError if message.contains("lock") && message.contains("LOCK") => OpenError::InUse {
             path,
@@ -284,7 +281,7 @@ impl Records<'_> {
     /// Returns the next record, or `None` after the last one.
     ///
     /// # Errors
-    /// [`StorageError::InvalidSnapshot`] for a damaged or missing record.
+    /// [`StorageError::Corrupt`] for a damaged or missing record.
     pub(super) fn next(&mut self) -> Result<Option<Record>, StorageError> {
         if self.started {
             self.rows.next();
@@ -315,7 +312,7 @@ impl Records<'_> {
 
     fn corrupt(&self, problem: &str) -> StorageError {
         let place = format!("{}, log index {}", self.database.path.display(), self.expected);
-        StorageError::InvalidSnapshot(Corruption::new(place, problem))
+        StorageError::Corrupt(Corruption::new(place, problem))
     }
 
     fn unreadable(&self, error: rocksdb::Error) -> StorageError {

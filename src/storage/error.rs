@@ -93,7 +93,7 @@ pub enum OpenError {
     },
     /// Stored data is damaged.
     #[error("{0}")]
-    InvalidSnapshot(Corruption),
+    Corrupt(Corruption),
     /// The file system or the database returned another error.
     #[error("can't {action} {}: {source}", path.display())]
     Failed {
@@ -131,7 +131,7 @@ impl OpenError {
 impl From<StorageError> for OpenError {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::InvalidSnapshot(corruption) => Self::InvalidSnapshot(corruption),
+            StorageError::Corrupt(corruption) => Self::Corrupt(corruption),
             StorageError::Failed { path, action, source } => Self::Failed { path, action, source },
             other => Self::Failed {
                 path: PathBuf::new(),
@@ -159,7 +159,7 @@ pub enum StorageError {
     },
     /// Stored data is damaged.
     #[error("{0}")]
-    InvalidSnapshot(Corruption),
+    Corrupt(Corruption),
     /// An earlier failure stopped the store. This operation had no effect.
     #[error("storage stopped after an earlier failure: {0}")]
     Stopped(#[source] Arc<StorageError>),
@@ -204,11 +204,9 @@ impl StorageError {
                 source.downcast_ref::<io::Error>().is_some_and(is_disk_full) || says_disk_full(&source.to_string())
             }
             Self::Stopped(earlier) => earlier.is_disk_full(),
-            Self::InvalidSnapshot(_)
-            | Self::Closed
-            | Self::Order { .. }
-            | Self::Misused(_)
-            | Self::DamagedSnapshot { .. } => false,
+            Self::Corrupt(_) | Self::Closed | Self::Order { .. } | Self::Misused(_) | Self::DamagedSnapshot { .. } => {
+                false
+            }
         }
     }
 }

@@ -109,7 +109,7 @@ impl LogStore {
     /// for space.
     ///
     /// # Errors
-    /// [`OpenError::InvalidSnapshot`] with the location, if anything but the write-ahead log's torn tail is damaged.
+    /// [`OpenError::Corrupt`] with the location, if anything but the write-ahead log's torn tail is damaged.
     pub fn open(
         data_dir: &DataDir,
         on_fatal: impl Fn(StorageError) + Send + Sync + 'static,
@@ -285,7 +285,7 @@ impl LogStore {
     /// Asynchronous callers should first try [`LogStore::read_recent`], and call this on a thread for blocking work.
     ///
     /// # Errors
-    /// The store is stopped or closed. [`StorageError::InvalidSnapshot`] for a damaged record, which stops the store.
+    /// The store is stopped or closed. [`StorageError::Corrupt`] for a damaged record, which stops the store.
     pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError> {
         let shared = &self.owner.shared;
         let database;
@@ -444,7 +444,7 @@ fn collect(rows: &mut Records<'_>, found: LocatedRecords, max_bytes: usize) -> R
 
 /// Returns whether a log must exist.
 fn check_format(path: &Path) -> Result<bool, OpenError> {
-    let corrupt = |problem| OpenError::InvalidSnapshot(Corruption::new(path.display().to_string(), problem));
+    let corrupt = |problem| OpenError::Corrupt(Corruption::new(path.display().to_string(), problem));
     let text = match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -470,10 +470,7 @@ fn inspect(path: &Path, must_exist: bool) -> Result<Option<String>, OpenError> {
         .map_err(|error| OpenError::io(path, "access", error))?;
     if must_exist && !(exists && path.join("CURRENT").exists()) {
         let problem = "the log is missing, although this node had one";
-        return Err(OpenError::InvalidSnapshot(Corruption::new(
-            path.display().to_string(),
-            problem,
-        )));
+        return Err(OpenError::Corrupt(Corruption::new(path.display().to_string(), problem)));
     }
     if !exists {
         return Ok(None);
@@ -481,10 +478,7 @@ fn inspect(path: &Path, must_exist: bool) -> Result<Option<String>, OpenError> {
     // RocksDB creates the next file before it removes the last one, so there is always at least one.
     if must_exist && wal::files(path)?.is_empty() {
         let problem = "the write-ahead log is missing: there is no *.log file";
-        return Err(OpenError::InvalidSnapshot(Corruption::new(
-            path.display().to_string(),
-            problem,
-        )));
+        return Err(OpenError::Corrupt(Corruption::new(path.display().to_string(), problem)));
     }
     wal::inspect(path)
 }

@@ -164,7 +164,7 @@ enum WriterState {
     /// The thread wakes up in time for operations that need no sync. It must be woken for others.
     TimedWait,
     /// The thread waits without a timeout, and must be woken for every operation.
-    QueuedOperation,
+    Waiting,
 }
 
 impl Inner {
@@ -317,7 +317,7 @@ impl Shared {
         let wake = match inner.writer {
             WriterState::Running => false,
             WriterState::TimedWait => inner.is_due(),
-            WriterState::QueuedOperation => true,
+            WriterState::Waiting => true,
         };
         if wake {
             inner.writer = WriterState::Running;
@@ -393,7 +393,7 @@ impl Shared {
                     waited.unwrap_or_else(PoisonError::into_inner).0
                 }
                 None => {
-                    inner.writer = WriterState::QueuedOperation;
+                    inner.writer = WriterState::Waiting;
                     self.work.wait(inner).unwrap_or_else(PoisonError::into_inner)
                 }
             };

@@ -52,7 +52,7 @@ pub use snapshot_store::{ReceivedSnapshot, SnapshotStore, SnapshotWriter};
 /// called once at startup, before the log or the snapshots are used.
 ///
 /// # Errors
-/// [`OpenError::InvalidSnapshot`] if the snapshot is missing or too old.
+/// [`OpenError::Corrupt`] if the snapshot is missing or too old.
 pub fn verify_no_gap(log: &LogStore, snapshots: &SnapshotStore) -> Result<(), OpenError> {
     let Some(purged) = log.purged_through() else {
         return Ok(());
@@ -65,7 +65,7 @@ pub fn verify_no_gap(log: &LogStore, snapshots: &SnapshotStore) -> Result<(), Op
         ),
         None => format!("the log was purged through index {purged}, but there is no snapshot"),
     };
-    Err(OpenError::InvalidSnapshot(Corruption::new(
+    Err(OpenError::Corrupt(Corruption::new(
         snapshots.directory().display().to_string(),
         problem,
     )))

@@ -58,7 +58,7 @@ impl SnapshotStore {
     /// valid footer, older snapshots.
     ///
     /// # Errors
-    /// [`OpenError::InvalidSnapshot`] if the latest snapshot has no footer that matches its length. The checksum is
+    /// [`OpenError::Corrupt`] if the latest snapshot has no footer that matches its length. The checksum is
     /// verified when the snapshot is read.
     pub fn open(data_dir: &DataDir) -> Result<Self, OpenError> {
         let directory = data_dir.path().join(DIRECTORY);
@@ -463,7 +463,7 @@ fn open_file(index: u64, id: String, path: PathBuf) -> Result<SnapshotFile, Open
         Ok((file, size_bytes, footer))
     });
     let (file, size_bytes, footer) = read.map_err(|error| OpenError::io(&path, "read", error))?;
-    let corrupt = |problem| OpenError::InvalidSnapshot(Corruption::new(path.display().to_string(), problem));
+    let corrupt = |problem| OpenError::Corrupt(Corruption::new(path.display().to_string(), problem));
     let footer = Footer::from_bytes(&footer, size_bytes).map_err(corrupt)?;
     Ok(SnapshotFile {
         id,

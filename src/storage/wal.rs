@@ -50,7 +50,7 @@ pub(super) fn files(directory: &Path) -> Result<Vec<PathBuf>, OpenError> {
 /// Checks all write-ahead logs in a directory. Returns the location of the newest log's torn tail, if any.
 ///
 /// # Errors
-/// [`OpenError::InvalidSnapshot`] with the file and the offset, if a log is damaged anywhere but at its end.
+/// [`OpenError::Corrupt`] with the file and the offset, if a log is damaged anywhere but at its end.
 pub(super) fn inspect(directory: &Path) -> Result<Option<String>, OpenError> {
     let mut torn = None;
     for path in files(directory)? {
@@ -60,7 +60,7 @@ pub(super) fn inspect(directory: &Path) -> Result<Option<String>, OpenError> {
             Verdict::Whole => torn = None,
             Verdict::Torn { offset } => torn = Some(place(offset)),
             Verdict::Damaged { offset, later } => {
-                return Err(OpenError::InvalidSnapshot(Corruption::new(
+                return Err(OpenError::Corrupt(Corruption::new(
                     place(offset),
                     format!("damaged record in the write-ahead log, with a valid one after it at offset {later}"),
                 )));
@@ -176,8 +176,8 @@ mod tests {
         for i in 0..10 {
             put(&mut log, 1, &[i; 100]);
         }
-        let room = BLOCK_BYTES - log.len() - HEADER_BYTES;
-        put(&mut log, 2, &vec![20; room]);
+        let space = BLOCK_BYTES - log.len() - HEADER_BYTES;
+        put(&mut log, 2, &vec![20; space]);
         put(&mut log, 3, &vec![21; BLOCK_BYTES - HEADER_BYTES]);
         put(&mut log, 4, &[22; 100]);
         for i in 30..40 {

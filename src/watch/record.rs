@@ -42,9 +42,9 @@ impl Record {
         Self {
             since,
             key_hash: high_half(hasher.finish()),
-            put_bytes: short(put_bytes),
-            remove_bytes: short(remove_bytes),
-            history_bytes: short(remove_bytes + put_bytes + before_bytes),
+            put_bytes: to_u32(put_bytes),
+            remove_bytes: to_u32(remove_bytes),
+            history_bytes: to_u32(remove_bytes + put_bytes + before_bytes),
             change,
         }
     }
@@ -66,12 +66,12 @@ impl Record {
     }
 
     pub(super) fn queue_bytes(&self, put: bool) -> usize {
-        long(if put { self.put_bytes } else { self.remove_bytes })
+        to_usize(if put { self.put_bytes } else { self.remove_bytes })
     }
 
     /// Returns the size in the history, including the replaced record, which often only the history keeps in memory.
     pub(super) fn history_bytes(&self) -> usize {
-        long(self.history_bytes)
+        to_usize(self.history_bytes)
     }
 }
 
@@ -80,11 +80,11 @@ fn high_half(hash: u64) -> u32 {
 }
 
 /// Narrows a record's size to `u32`. The message size limit ensures that it fits.
-fn short(bytes: usize) -> u32 {
+fn to_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-fn long(bytes: u32) -> usize {
+fn to_usize(bytes: u32) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 

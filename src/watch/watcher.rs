@@ -41,25 +41,28 @@ struct PendingSnapshot {
 #[derive(Debug)]
 pub(super) struct Opening {
     position: Revision,
-    owed: Option<PendingSnapshot>,
+    pending_snapshot: Option<PendingSnapshot>,
 }
 
 impl Opening {
     /// Returns the start of a watch that has received everything through a revision.
     pub(super) fn at(position: Revision) -> Self {
-        Self { position, owed: None }
+        Self {
+            position,
+            pending_snapshot: None,
+        }
     }
 
     /// Starts a watch with a snapshot. The position advances only when the snapshot is delivered.
     pub(super) fn with_snapshot(position: Revision, view: Arc<View>, reset: Option<ResetReason>) -> Self {
         Self {
             position,
-            owed: Some(PendingSnapshot { view, reset }),
+            pending_snapshot: Some(PendingSnapshot { view, reset }),
         }
     }
 
     pub(super) fn is_reset(&self) -> bool {
-        self.owed
+        self.pending_snapshot
             .as_ref()
             .is_some_and(|pending_snapshot| pending_snapshot.reset.is_some())
     }
@@ -72,7 +75,7 @@ impl Watch {
             number,
             group,
             position: opening.position,
-            pending_snapshot: opening.owed,
+            pending_snapshot: opening.pending_snapshot,
             sent: None,
             drained: false,
         }

@@ -94,11 +94,11 @@ impl PageToken {
     /// The text wasn't created by [`Self::encode`].
     pub fn decode(text: &str) -> Result<Self, PageTokenError> {
         let bytes = from_hex(text).ok_or(PageTokenError)?;
-        let (said, sum) = bytes.split_last_chunk::<4>().ok_or(PageTokenError)?;
-        if crc32c::crc32c(said) != u32::from_be_bytes(*sum) {
+        let (payload, sum) = bytes.split_last_chunk::<4>().ok_or(PageTokenError)?;
+        if crc32c::crc32c(payload) != u32::from_be_bytes(*sum) {
             return Err(PageTokenError);
         }
-        let mut rest = said;
+        let mut rest = payload;
         read(&mut rest).filter(|_| rest.is_empty()).ok_or(PageTokenError)
     }
 }

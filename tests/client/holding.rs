@@ -287,7 +287,7 @@ async fn keep_alive_reports_end_of_lease() {
     first.set_mode(Mode::Unconfirmed);
     let hop = loop {
         match with_timeout("a change of nodes", kept.next()).await {
-            Some(KeepAliveEvent::Hop(error)) => break error,
+            Some(KeepAliveEvent::NodeFailed(error)) => break error,
             Some(KeepAliveEvent::Renewed { .. }) => {}
             other => panic!("{other:?}"),
         }
@@ -297,7 +297,7 @@ async fn keep_alive_reports_end_of_lease() {
     loop {
         match with_timeout("the end", kept.next()).await {
             Some(KeepAliveEvent::Gone) => break,
-            Some(KeepAliveEvent::Renewed { .. } | KeepAliveEvent::Hop(_)) => {}
+            Some(KeepAliveEvent::Renewed { .. } | KeepAliveEvent::NodeFailed(_)) => {}
             other => panic!("{other:?}"),
         }
     }

@@ -31,7 +31,7 @@ fn write_ahead_log(directory: &Path) -> std::path::PathBuf {
 fn check_corrupt(directory: &Path, names: &[&str]) -> String {
     let opened = try_open(directory, LogLimits::default());
     let error = opened.expect_err("damage is an error");
-    assert!(matches!(error, OpenError::InvalidSnapshot(_)), "{error:?}");
+    assert!(matches!(error, OpenError::Corrupt(_)), "{error:?}");
     let message = error.to_string();
     for name in names {
         assert!(message.contains(name), "{message:?} should name {name:?}");

@@ -68,7 +68,7 @@ fn partial_identity_is_ignored_and_corrupt_one_rejected() {
 
     flip_bit(&directory.path().join("identity"), 30);
     let error = DataDir::open(directory.path()).expect_err("it is damaged");
-    assert!(matches!(error, OpenError::InvalidSnapshot(_)), "{error:?}");
+    assert!(matches!(error, OpenError::Corrupt(_)), "{error:?}");
     assert!(error.to_string().contains("identity is corrupt"), "{error}");
 }
 

@@ -203,7 +203,7 @@ fn snapshot_without_footer_is_rejected() {
         fs::write(&path, &whole[..length]).unwrap();
         let opened = SnapshotStore::open(&DataDir::open(directory.path()).unwrap());
         let error = opened.expect_err("the footer is missing");
-        assert!(matches!(error, OpenError::InvalidSnapshot(_)), "{error:?}");
+        assert!(matches!(error, OpenError::Corrupt(_)), "{error:?}");
         assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
     }
 }

@@ -417,7 +417,7 @@ mod tests {
 
     #[test]
     fn each_reason_has_its_grpc_code() {
-        let told: Vec<_> = TABLE
+        let expected: Vec<_> = TABLE
             .iter()
             .flat_map(|(code, names)| names.iter().map(|name| (*name, *code)))
             .collect();
@@ -425,7 +425,7 @@ mod tests {
             .iter()
             .map(|reason| (reason.name(), reason.code()))
             .collect();
-        assert_eq!(known, told);
+        assert_eq!(known, expected);
         for reason in Reason::ALL {
             assert_eq!(Reason::from_name(reason.name()), Some(*reason));
             let retried = matches!(reason.code(), Code::Unavailable | Code::ResourceExhausted);

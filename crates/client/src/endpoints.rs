@@ -33,7 +33,7 @@ pub enum EndpointError {
     Brackets(String),
     /// A host that is neither a name nor an IP address.
     #[error("invalid endpoint {0:?}: expected a host name, an IPv4 address or an IPv6 address in brackets")]
-    SharedLease(String),
+    Host(String),
     /// A scheme other than `http`.
     #[error("unsupported scheme in {0:?}: this version has no TLS; use host:port")]
     Scheme(String),
@@ -74,7 +74,7 @@ impl Endpoint {
                 .split_once(']')
                 .ok_or_else(|| EndpointError::Brackets(text.into()))?;
             host.parse::<std::net::Ipv6Addr>()
-                .map_err(|_| EndpointError::SharedLease(text.into()))?;
+                .map_err(|_| EndpointError::Host(text.into()))?;
             let port = match tail.strip_prefix(':') {
                 Some(number) => port(number, text)?,
                 None if tail.is_empty() => DEFAULT_PORT,
@@ -92,7 +92,7 @@ impl Endpoint {
         };
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
         if host.is_empty() || !host.bytes().all(allowed) {
-            return Err(EndpointError::SharedLease(text.into()));
+            return Err(EndpointError::Host(text.into()));
         }
         Ok(Self {
             host: host.into(),
@@ -232,8 +232,8 @@ mod tests {
             ("n1:http", E::Port("n1:http".into())),
             ("::1", E::Brackets("::1".into())),
             ("[::1", E::Brackets("[::1".into())),
-            ("[n1]:7400", E::SharedLease("[n1]:7400".into())),
-            ("n 1:7400", E::SharedLease("n 1:7400".into())),
+            ("[n1]:7400", E::Host("[n1]:7400".into())),
+            ("n 1:7400", E::Host("n 1:7400".into())),
             ("https://n1:7400", E::Scheme("https://n1:7400".into())),
         ] {
             assert_eq!(printed(text), Err(expected), "{text}");

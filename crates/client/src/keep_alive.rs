@@ -44,7 +44,7 @@ pub(crate) enum RenewalEnd {
     /// The lease no longer exists.
     Gone,
     /// The lease has fewer instances than its owner registered.
-    Fewer,
+    InstancesMissing,
     /// No renewal was acknowledged in time, so the lease may have expired.
     Overdue,
     /// A node rejected the renewal, and a retry can't succeed.
@@ -79,7 +79,7 @@ struct Stream {
 
 enum SessionEnd {
     Done(RenewalEnd),
-    Hop(Error),
+    NodeFailed(Error),
 }
 
 impl LeaseRenewer {
@@ -124,7 +124,7 @@ impl LeaseRenewer {
             let before = self.sent_at;
             let error = match self.session(node, &mut observe).await {
                 SessionEnd::Done(end) => return end,
-                SessionEnd::Hop(error) => error,
+                SessionEnd::NodeFailed(error) => error,
             };
             observe(RenewalEvent::NodeFailed(&error));
             if self.sent_at > before {
@@ -163,7 +163,7 @@ impl LeaseRenewer {
                 Ok(Ok(response)) => response,
                 Ok(Err(error)) => return end_of_session(error),
                 Err(_) => {
-                    return SessionEnd::Hop(Error::Timeout {
+                    return SessionEnd::NodeFailed(Error::Timeout {
                         endpoint,
                         waited: limit,
                         outcome: None,
@@ -248,7 +248,7 @@ impl LeaseRenewer {
         endpoint: String,
     ) -> Option<SessionEnd> {
         let Some(result) = response.results.iter().find(|result| result.lease_id == self.lease_id) else {
-            return Some(SessionEnd::Hop(Error::Incomplete {
+            return Some(SessionEnd::NodeFailed(Error::Incomplete {
                 endpoint,
                 missing: "the result for the lease",
             }));
@@ -266,10 +266,10 @@ impl LeaseRenewer {
                     .and_then(duration_from_proto)
                     .filter(|after| !after.is_zero() && *after < self.ttl)
                     .unwrap_or(self.ttl / 3);
-                (result.instances < self.expected).then_some(SessionEnd::Done(RenewalEnd::Fewer))
+                (result.instances < self.expected).then_some(SessionEnd::Done(RenewalEnd::InstancesMissing))
             }
             Outcome::NotFound => Some(SessionEnd::Done(RenewalEnd::Gone)),
-            Outcome::Unconfirmed | Outcome::Unspecified => Some(SessionEnd::Hop(Error::Api {
+            Outcome::Unconfirmed | Outcome::Unspecified => Some(SessionEnd::NodeFailed(Error::Api {
                 endpoint,
                 detail: Box::new(ApiError::new(
                     Reason::NoQuorum,
@@ -294,7 +294,7 @@ fn end_of_session(error: Error) -> SessionEnd {
             Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied
         );
     if of_the_stream || error.may_succeed_elsewhere() {
-        SessionEnd::Hop(error)
+        SessionEnd::NodeFailed(error)
     } else {
         SessionEnd::Done(RenewalEnd::Refused(error))
     }
@@ -311,7 +311,7 @@ pub enum KeepAliveEvent {
         held_until: Moment,
     },
     /// A node failed to renew the lease, and the next one is tried.
-    Hop(Error),
+    NodeFailed(Error),
     /// No renewal was acknowledged in time, so the lease may have expired. Renewals continue, because leases don't
     /// expire while there is no quorum.
     Overdue,
@@ -360,7 +360,7 @@ async fn keep_alive(mut renewals: LeaseRenewer, events: mpsc::Sender<KeepAliveEv
                     response: response.clone(),
                     held_until,
                 }),
-                RenewalEvent::NodeFailed(error) => emit(KeepAliveEvent::Hop(error.clone())),
+                RenewalEvent::NodeFailed(error) => emit(KeepAliveEvent::NodeFailed(error.clone())),
             })
             .await;
         let last = match end {
@@ -371,7 +371,7 @@ async fn keep_alive(mut renewals: LeaseRenewer, events: mpsc::Sender<KeepAliveEv
                 renewals.renew_after = Duration::ZERO;
                 continue;
             }
-            RenewalEnd::Gone | RenewalEnd::Fewer => KeepAliveEvent::Gone,
+            RenewalEnd::Gone | RenewalEnd::InstancesMissing => KeepAliveEvent::Gone,
             RenewalEnd::Refused(error) => KeepAliveEvent::Refused(error),
         };
         // Don't drop the last event: wait until there is room for it.

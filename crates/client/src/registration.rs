@@ -384,7 +384,7 @@ impl RegistrationTask {
             end = renewing => end,
         };
         match end {
-            RenewalEnd::Gone | RenewalEnd::Fewer => HoldEnd::LeaseEnded,
+            RenewalEnd::Gone | RenewalEnd::InstancesMissing => HoldEnd::LeaseEnded,
             RenewalEnd::Overdue => HoldEnd::Lost,
             RenewalEnd::Refused(error) => HoldEnd::Refused(error),
         }

@@ -167,7 +167,7 @@ impl WatchManyStream {
     }
 
     async fn send_canceled(&self, watch_id: i64, why: Option<Box<ApiError>>) {
-        let Some(room) = self.responses.room().await else {
+        let Some(permit) = self.responses.reserve().await else {
             return;
         };
         let asked_for = || tonic_types::pb::Status {
@@ -182,7 +182,7 @@ impl WatchManyStream {
             status: Some(why.map_or_else(asked_for, |detail| (*detail).into_proto())),
             ..raw::WatchResponse::default()
         };
-        room.send(raw::SharedWatchResponse {
+        permit.send(raw::SharedWatchResponse {
             rest,
             ..raw::SharedWatchResponse::default()
         });

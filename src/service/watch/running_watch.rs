@@ -236,13 +236,13 @@ impl RunningWatch {
         let mut reset = reset.map(reset_to_proto);
         let mut after = None;
         loop {
-            let room = self.room(responses).await?;
+            let permit = self.reserve(responses).await?;
             let filled = fill_instances(&state, &self.selector, after, CHANGES_MAX, CHANGES_MAX_BYTES).await;
             let filled = filled.map_err(|_stopping| shutting_down())?;
             let mut message = self.message(v1::watch_response::Kind::Snapshot, revision, filled.more);
             message.rest.changes = filled.elements.iter().map(|record| encoded_put(record)).collect();
             message.rest.reset = reset.take();
-            self.send(room, message);
+            self.send(permit, message);
             if !filled.more {
                 return Ok(());
             }
@@ -258,11 +258,11 @@ impl RunningWatch {
     ) -> Result<(), WatchEnd> {
         let mut from = 0;
         loop {
-            let room = self.room(responses).await?;
+            let permit = self.reserve(responses).await?;
             let Part { shared, own, more } = next_changes(changes, &mut from);
             let mut message = self.message(v1::watch_response::Kind::Changes, revision, more);
             (message.changes, message.rest.changes) = (shared, own);
-            self.send(room, message);
+            self.send(permit, message);
             if !more {
                 return Ok(());
             }
@@ -270,15 +270,15 @@ impl RunningWatch {
     }
 
     async fn send_progress(&mut self, responses: &ResponseSender<raw::SharedWatchResponse>) -> Result<(), WatchEnd> {
-        let room = self.room(responses).await?;
+        let permit = self.reserve(responses).await?;
         let revision = self.watch.position();
         let message = self.message(v1::watch_response::Kind::Progress, revision, false);
-        self.send(room, message);
+        self.send(permit, message);
         Ok(())
     }
 
     /// Waits until the stream's buffer has space. Callers build a message only after that.
-    async fn room<'o>(
+    async fn reserve<'o>(
         &self,
         responses: &'o ResponseSender<raw::SharedWatchResponse>,
     ) -> Result<Permit<'o, raw::SharedWatchResponse>, WatchEnd> {
@@ -327,8 +327,8 @@ impl RunningWatch {
         }
     }
 
-    fn send(&mut self, room: Permit<'_, raw::SharedWatchResponse>, message: raw::SharedWatchResponse) {
-        room.send(message);
+    fn send(&mut self, permit: Permit<'_, raw::SharedWatchResponse>, message: raw::SharedWatchResponse) {
+        permit.send(message);
         self.sent_at = Instant::now();
     }
 }

@@ -23,7 +23,7 @@ pub(super) enum ObservedBy {
     Write(usize),
     Read(usize),
     Stale(usize),
-    RenewalOutcome(usize),
+    Renewal(usize),
     Watch(usize, usize),
 }
 
@@ -198,7 +198,7 @@ impl Sweep<'_, '_, '_> {
             ObservedBy::Write(_) => "I3",
             ObservedBy::Read(_) => "I4c",
             ObservedBy::Stale(_) => "I6",
-            ObservedBy::RenewalOutcome(_) => "R1",
+            ObservedBy::Renewal(_) => "R1",
             ObservedBy::Watch(..) => "W9",
         };
         let headline = match by {
@@ -208,7 +208,7 @@ impl Sweep<'_, '_, '_> {
             ObservedBy::Read(_) | ObservedBy::Stale(_) => {
                 "a read returned the effect of a write before the write was sent"
             }
-            ObservedBy::RenewalOutcome(_) => {
+            ObservedBy::Renewal(_) => {
                 "the response to a renewal contains the revision of a write before the write was sent"
             }
             ObservedBy::Watch(..) => "a watch delivered the effect of a write before the write was sent",
@@ -223,10 +223,9 @@ impl Sweep<'_, '_, '_> {
 
     fn add_observation(&self, story: Description, by: ObservedBy) -> Description {
         match by {
-            ObservedBy::Write(call)
-            | ObservedBy::Read(call)
-            | ObservedBy::Stale(call)
-            | ObservedBy::RenewalOutcome(call) => story.call(&self.history.calls[call]),
+            ObservedBy::Write(call) | ObservedBy::Read(call) | ObservedBy::Stale(call) | ObservedBy::Renewal(call) => {
+                story.call(&self.history.calls[call])
+            }
             ObservedBy::Watch(stream, step) => {
                 let stream: &WatchStream = &self.history.watches[stream];
                 story.step(stream, &stream.steps[step])
@@ -363,7 +362,7 @@ impl Sweep<'_, '_, '_> {
         let place = late_enough.copied().unwrap_or(last);
         self.order.place[number] = Some(place);
         let through = self.witness.first_at(revision).unwrap_or(place).max(place);
-        self.observe(at, through, ObservedBy::RenewalOutcome(number));
+        self.observe(at, through, ObservedBy::Renewal(number));
     }
 
     /// Returns the positions at which the log contains all of these renewals with these results, in one log record that

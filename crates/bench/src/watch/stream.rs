@@ -85,9 +85,9 @@ impl<C: Connection> StreamWatchers<C> {
             let message = tokio::select! {
                 biased;
                 message = self.messages.try_next() => message,
-                told = &mut around.all_written, if give_up.is_none() => {
+                written = &mut around.all_written, if give_up.is_none() => {
                     // Receiving can't fail, because `around.written` keeps the sender alive.
-                    let _told = told;
+                    let _written = written;
                     give_up = Some((around.written.counts(), tokio::time::Instant::now() + around.timeout));
                     continue;
                 }
