@@ -10,10 +10,11 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use roster::{
-    model::{NodeId, Revision},
+    model::{LeaseId, NodeId, Revision},
     node::{FORMAT_DELAY, Node},
     peer::ForwardHandler,
     raft::DiskSpace,
+    registry::Outcome,
     service::{self, Api, Forwards},
     watch::HubLimits,
     wire::{
@@ -29,7 +30,7 @@ use tokio::{runtime::Builder, time::Instant};
 pub(crate) use crate::harness::TIMEOUT;
 use crate::{
     harness::{Cluster, eventually},
-    writes::{checked, instance, register},
+    writes::{checked, grant, instance, register},
 };
 
 /// The maximum size of a metadata value in these tests.
@@ -143,6 +144,13 @@ pub(crate) async fn deregister(node: &Node, number: u64) -> Revision {
         ..Default::default()
     };
     write(node, checked(WriteRequest::Deregister(deregister))).await
+}
+
+pub(crate) async fn grant_lease(node: &Node) -> LeaseId {
+    match node.write(grant(0), deadline_in(TIMEOUT)).await.unwrap() {
+        (_, Outcome::Granted(lease)) => lease.lease_id,
+        other => panic!("{other:?}"),
+    }
 }
 
 async fn write(node: &Node, write: Write) -> Revision {

@@ -6,6 +6,7 @@
     reason = "the output helps to debug failures"
 )]
 
+mod batching;
 mod full_disks;
 mod harness;
 mod reads;

@@ -1,14 +1,9 @@
 //! Tests of renewals that the leader has received and never answers.
 
-use roster::{
-    model::LeaseId,
-    node::Renewed,
-    registry::{Outcome, RenewalOutcome},
-    watch::HubLimits,
-};
+use roster::{node::Renewed, registry::RenewalOutcome, watch::HubLimits};
 
-use super::harness::{TIMEOUT, deadline_in, run_test};
-use crate::{harness::eventually, writes::grant};
+use super::harness::{TIMEOUT, grant_lease, run_test};
+use crate::harness::eventually;
 
 #[test]
 fn pending_renewal_switches_to_new_leader() {
@@ -58,11 +53,4 @@ fn unconfirmed_renewal_still_reaches_the_next_leader() {
         })
         .await;
     });
-}
-
-async fn grant_lease(node: &roster::node::Node) -> LeaseId {
-    match node.write(grant(0), deadline_in(TIMEOUT)).await.unwrap() {
-        (_, Outcome::Granted(lease)) => lease.lease_id,
-        other => panic!("{other:?}"),
-    }
 }

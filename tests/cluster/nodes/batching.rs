@@ -1,0 +1,48 @@
+//! Tests of the queues in which calls wait for an entry.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use roster::{
+    node::{NodeError, Renewed},
+    watch::HubLimits,
+};
+use tokio::time::Instant;
+
+use super::harness::{TIMEOUT, deadline_in, grant_lease, run_test};
+use crate::writes::{instance, register};
+
+#[test]
+fn waiting_writes_are_limited_in_size() {
+    // With one thread, the proposer can't run until all writes are queued.
+    run_test(1, HubLimits::default(), 0, async |nodes| {
+        let mut large = instance(1);
+        large.metadata = (0..15).map(|key| (key.to_string(), "x".repeat(4_000))).collect();
+        let large = register(large, "");
+        let write = || nodes.nodes[0].write(large.clone(), deadline_in(TIMEOUT));
+        let results = tokio::task::unconstrained(join_all((0..600).map(|_| write()))).await;
+        let overloaded = results
+            .iter()
+            .filter(|result| matches!(result, Err(NodeError::Overloaded { .. })));
+        assert_eq!(overloaded.count(), 600 - (32 << 20) / large.encoded.len());
+        write().await.expect("answered writes free their space");
+    });
+}
+
+#[test]
+fn lone_renewal_does_not_wait_for_batching_window() {
+    run_test(1, HubLimits::default(), 2, async |nodes| {
+        let node = &nodes.nodes[0];
+        let lease_id = grant_lease(node).await;
+        // A busy machine can delay any renewal, and a periodic stamp can shorten the window of some.
+        let mut fast_in_a_row = 0;
+        let deadline = deadline_in(TIMEOUT);
+        while fast_in_a_row < 3 {
+            let sent = Instant::now();
+            assert!(sent < deadline, "renewals wait for the batching window");
+            let (_, results) = node.renew(vec![lease_id]).await.unwrap();
+            let is_fast = results != [Renewed::Unconfirmed] && sent.elapsed() < Duration::from_millis(20);
+            fast_in_a_row = if is_fast { fast_in_a_row + 1 } else { 0 };
+        }
+    });
+}
