@@ -7,7 +7,7 @@
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
 //! give it a [`Batcher`]. ADR 11 has the reasons.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, pin::pin, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
@@ -58,6 +58,7 @@ pub(super) async fn run<B: Batcher>(
 ) -> FuturesUnordered<BoxFuture<'static, B::Finished>> {
     let mut in_flight = FuturesUnordered::new();
     batcher.leadership_changed(&leadership.borrow_and_update());
+    let mut stopped = pin!(stop.cancelled());
     loop {
         let wake = match batcher.next(in_flight.len()) {
             Next::Batch(batch) => {
@@ -67,7 +68,7 @@ pub(super) async fn run<B: Batcher>(
             Next::Wait(until) => until,
         };
         tokio::select! {
-            () = stop.cancelled() => return in_flight,
+            () = &mut stopped => return in_flight,
             changed = leadership.changed() => match changed {
                 Ok(()) => batcher.leadership_changed(&leadership.borrow_and_update()),
                 Err(_stopped) => return in_flight,
@@ -95,7 +96,7 @@ pub(super) struct Threshold {
 }
 
 /// The sending side of a [`Queue`].
-pub(super) struct Sender<C>(mpsc::Sender<(Instant, C)>);
+pub(super) struct Sender<C>(mpsc::Sender<C>);
 
 impl<C> Clone for Sender<C> {
     fn clone(&self) -> Self {
@@ -106,7 +107,7 @@ impl<C> Clone for Sender<C> {
 impl<C> Sender<C> {
     /// Queues a call, or fails with `Overloaded` or `ShuttingDown`.
     pub(super) fn send(&self, call: C) -> Result<(), Failure> {
-        self.0.try_send((Instant::now(), call)).map_err(|error| match error {
+        self.0.try_send(call).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Failure::Overloaded,
             mpsc::error::TrySendError::Closed(_) => Failure::ShuttingDown,
         })
@@ -116,7 +117,7 @@ impl<C> Sender<C> {
 /// The calls that wait for a batch, with the times of their arrival.
 pub(super) struct Queue<C> {
     thresholds: &'static [Threshold],
-    incoming: mpsc::Receiver<(Instant, C)>,
+    incoming: mpsc::Receiver<C>,
     waiting: VecDeque<(Instant, C)>,
     /// The total size of `waiting`.
     size: usize,
@@ -148,17 +149,18 @@ impl<C: Call> Queue<C> {
         if self.has_space()
             && let Some(call) = self.incoming.recv().await
         {
-            return self.push(call);
+            return self.push(Instant::now(), call);
         }
         std::future::pending::<()>().await;
     }
 
     /// Adds the calls that have already arrived.
     pub(super) fn receive_ready(&mut self) {
+        let mut now = None;
         while self.has_space()
             && let Ok(call) = self.incoming.try_recv()
         {
-            self.push(call);
+            self.push(*now.get_or_insert_with(Instant::now), call);
         }
     }
 
@@ -166,7 +168,7 @@ impl<C: Call> Queue<C> {
         self.waiting.len() < self.incoming.max_capacity()
     }
 
-    fn push(&mut self, (arrived, call): (Instant, C)) {
+    fn push(&mut self, arrived: Instant, call: C) {
         self.size += call.size();
         self.waiting.push_back((arrived, call));
     }
@@ -224,7 +226,7 @@ impl<C: Call> Queue<C> {
             self.size -= call.size();
             match first.take().or_else(|| reason(&call)) {
                 Some(reason) => removed.push((call, reason)),
-                None => self.push((arrived, call)),
+                None => self.push(arrived, call),
             }
         }
         removed
@@ -257,7 +259,7 @@ impl<C: Call> Queue<C> {
     pub(super) fn close(mut self) -> impl Iterator<Item = C> {
         self.incoming.close();
         let incoming = std::iter::from_fn(move || self.incoming.try_recv().ok());
-        self.waiting.into_iter().chain(incoming).map(|(_, call)| call)
+        self.waiting.into_iter().map(|(_, call)| call).chain(incoming)
     }
 }
 

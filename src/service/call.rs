@@ -103,9 +103,14 @@ pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -
 }
 
 /// Checks a write and proposes it. Returns the header of the response, and the outcome.
-pub(super) async fn write(node: &Node, request: Request<WriteRequest>) -> Result<(Header<'_>, Outcome), Status> {
+pub(super) fn write(
+    node: &Node,
+    request: Request<WriteRequest>,
+) -> impl Future<Output = Result<(Header<'_>, Outcome), Status>> {
     let deadline = deadline(request.metadata());
-    propose(node, check_write(request.into_inner())?, deadline).await
+    // The request is checked here, so that the future needn't hold it.
+    let write = check_write(request.into_inner());
+    async move { propose(node, write?, deadline).await }
 }
 
 pub(super) fn check_write(request: WriteRequest) -> Result<Write, Status> {

@@ -2,6 +2,7 @@
 
 use std::{future::poll_fn, pin::pin, task::Poll};
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
@@ -38,7 +39,7 @@ pub(super) async fn renew(node: &Node, renew: Renew, deadline: Instant) -> Resul
     let in_time = tokio::time::timeout_at(deadline, renew_valid(node, &renew)).await;
     let unconfirmed = |_elapsed| Ok((node.revision(), Vec::new()));
     let (revision, renewed) = in_time.unwrap_or_else(unconfirmed)?;
-    Ok(response(node, &renew, revision, renewed))
+    Ok(response(node, &renew, revision, renewed, &mut None))
 }
 
 /// Renews the leases with valid ids and returns their results in the same order. The node limits how long that takes.
@@ -50,8 +51,17 @@ async fn renew_valid(node: &Node, renew: &Renew) -> Result<(Revision, Vec<Renewe
     node.renew(ids).await
 }
 
+/// The header of the previous response. Most responses of a batch have the same one.
+type LastHeader = Option<((Revision, Freshness), Bytes)>;
+
 /// Builds the response. Leases without a result in `renewed` are unconfirmed.
-fn response(node: &Node, renew: &Renew, revision: Revision, renewed: Vec<Renewed>) -> raw::RenewResponse {
+fn response(
+    node: &Node,
+    renew: &Renew,
+    revision: Revision,
+    renewed: Vec<Renewed>,
+    last: &mut LastHeader,
+) -> raw::RenewResponse {
     let mut renewed = renewed.into_iter();
     let mut shortest = None;
     // A response with unconfirmed renewals becomes stale, because no quorum has confirmed it.
@@ -77,8 +87,10 @@ fn response(node: &Node, renew: &Renew, revision: Revision, renewed: Vec<Renewed
             ..renewal_to_proto(id.unwrap_or_default(), renewal)
         });
     }
+    last.take_if(|(of, _)| *of != (revision, freshness));
+    let (_, header) = last.get_or_insert_with(|| ((revision, freshness), header(node, revision, freshness).encoded()));
     raw::RenewResponse {
-        header: header(node, revision, freshness).encoded(),
+        header: header.clone(),
         seq: renew.seq,
         results,
         renew_after: shortest.map(|ttl| duration_to_proto(ttl.renew_after())),
@@ -110,11 +122,13 @@ async fn serve(
             () = &mut stopped => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
             Some(answered) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
                 ids -= answered.iter().map(|(count, _)| count).sum::<usize>();
-                let (mut batch, mut failed) = (Vec::with_capacity(answered.len()), None);
+                let (mut batch, mut header, mut failed) = (Vec::with_capacity(answered.len()), None, None);
                 for (_, answered) in answered {
                     match answered {
-                        Ok(answer) => batch.push(answer),
-                        Err(status) => failed = Some(status),
+                        Ok((renew, revision, renewed)) => {
+                            batch.push(response(node, &renew, revision, renewed, &mut header));
+                        }
+                        Err(error) => failed = Some(error_status(error, CallKind::Write)),
                     }
                 }
                 // While a client doesn't read, the node doesn't read its requests either, so its leases expire.
@@ -165,11 +179,11 @@ async fn next_batch<T>(stream: &mut (impl Stream<Item = (usize, T)> + Unpin)) ->
 }
 
 /// Renews leases for a stream. Overload doesn't close the stream: the renewals are reported as unconfirmed.
-async fn renew_for_stream(node: &Node, wanted: Renew) -> Result<raw::RenewResponse, Status> {
+async fn renew_for_stream(node: &Node, wanted: Renew) -> Result<(Renew, Revision, Vec<Renewed>), NodeError> {
     match renew_valid(node, &wanted).await {
-        Ok((revision, renewed)) => Ok(response(node, &wanted, revision, renewed)),
-        Err(NodeError::Overloaded { .. }) => Ok(response(node, &wanted, node.revision(), Vec::new())),
-        Err(error) => Err(error_status(error, CallKind::Write)),
+        Ok((revision, renewed)) => Ok((wanted, revision, renewed)),
+        Err(NodeError::Overloaded { .. }) => Ok((wanted, node.revision(), Vec::new())),
+        Err(error) => Err(error),
     }
 }
 

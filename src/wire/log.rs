@@ -24,7 +24,7 @@ impl Proposal {
     /// Creates a proposal; see [`Entry`] for its parts. `renewals` must be ascending and unique.
     #[must_use]
     pub fn new(stamp: LeaseTime, wall_ms: u64, renewals: Vec<LeaseId>, writes: Vec<Write>) -> Self {
-        let (requests, commands) = writes.into_iter().map(|write| (write.request, write.encoded)).unzip();
+        let (requests, commands) = writes.into_iter().map(|write| (*write.request, write.encoded)).unzip();
         let message = internal::Entry {
             stamp_ns: stamp.0,
             wall_ms,
@@ -54,7 +54,7 @@ pub fn entry_from_proto(entry: internal::Entry) -> Result<Entry, DecodeError> {
     } = entry;
     let mut requests = Vec::with_capacity(commands.len());
     for command in commands {
-        requests.push(Write::decode(command)?.request);
+        requests.push(*Write::decode(command)?.request);
     }
     Ok(Entry {
         stamp: LeaseTime(stamp_ns),

@@ -21,7 +21,7 @@ fn write(message: WriteRequest) -> Result<Request, FieldErrors> {
 fn write_with(message: WriteRequest, random_id: impl FnMut() -> InstanceId) -> Result<Request, FieldErrors> {
     let write = Write::new(message, random_id)?;
     assert_eq!(Write::decode(write.encoded.clone()).unwrap(), write);
-    Ok(write.request)
+    Ok(*write.request)
 }
 
 fn register(request: v1::RegisterRequest, random_id: impl FnMut() -> InstanceId) -> Result<Request, FieldErrors> {

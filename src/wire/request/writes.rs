@@ -32,8 +32,8 @@ const IDENTITY_BYTES: usize = 18 + 5;
 /// A valid write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The write as the state machine runs it.
-    pub request: Request,
+    /// The write as the state machine runs it. It is boxed because it passes through several futures and queues.
+    pub request: Box<Request>,
     /// The write as it is forwarded, logged and replicated: an encoded `roster.internal.v1.Command`.
     pub encoded: Bytes,
 }
@@ -56,7 +56,7 @@ impl Write {
             }
             let (encoded, checksum) = encode(&message, id);
             let command = fields.command(message)?;
-            let request = Request { id, checksum, command };
+            let request = Box::new(Request { id, checksum, command });
             Some(Self { request, encoded })
         })
     }
@@ -65,7 +65,7 @@ impl Write {
     #[must_use]
     pub fn set_format(format: Format) -> Self {
         let (encoded, _) = encode(&WriteRequest::SetFormat(format_to_proto(&format)), None);
-        let request = Command::SetFormat(format).into();
+        let request = Box::new(Command::SetFormat(format).into());
         Self { request, encoded }
     }
 
@@ -83,7 +83,7 @@ impl Write {
             let id = fields.request_id(&Path::Root.field("request_id"), &request_id)?;
             let message = fields.required(&Path::Root.field("request"), request)?;
             let command = fields.command(message)?;
-            Some(Request { id, checksum, command })
+            Some(Box::new(Request { id, checksum, command }))
         })?;
         Ok(Self { request, encoded })
     }
