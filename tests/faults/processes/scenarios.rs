@@ -367,12 +367,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::steps("power-cut-all", "cut the power of all nodes at once", &[
         Step(FaultKind::PowerCut(Targets::All), 200, 3_000, 5),
     ]),
-    Scenario::steps("full-disk", "fill a follower's disk, then the leader's: no node may exit", &[
+    Scenario::steps("full-disk", "fill a follower's disk, the leader's, then all: no node may exit", &[
         Step(FaultKind::Full { whom: Targets::Follower, leave_mib: 64 }, 3_000, 2_000, 1),
         Step(FaultKind::Full { whom: Targets::Leader, leave_mib: 64 }, 4_000, 2_000, 1),
         Step(FaultKind::Full { whom: Targets::Follower, leave_mib: 0 }, 5_000, 2_000, 1),
         Step(FaultKind::Full { whom: Targets::Leader, leave_mib: 0 }, 5_000, 2_000, 1),
-    ]).with(&["--snapshot-after-bytes", "50000"]),
+        Step(FaultKind::Full { whom: Targets::All, leave_mib: 0 }, 5_000, 2_000, 1),
+    ]),
     Scenario::steps("full-disks", "fill the disks of all followers, then of all nodes; they have different sizes", &[
         Step(FaultKind::FillUp(Targets::Followers), 16_000, 3_000, 1), Step(FaultKind::FillUp(Targets::All), 16_000, 3_000, 1),
         Step(FaultKind::Full { whom: Targets::Followers, leave_mib: 64 }, 5_000, 3_000, 1),

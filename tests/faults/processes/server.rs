@@ -247,6 +247,25 @@ impl Server {
         }
     }
 
+    /// Frees the space that RocksDB has preallocated for its write-ahead log. Otherwise, the log would continue on a
+    /// full disk for longer than a fault lasts.
+    pub(crate) fn free_preallocated_space(&mut self) -> io::Result<()> {
+        let pid = self.running_pid()?.as_raw_nonzero().to_string();
+        // The node must not append between reading a file's length and truncating the file to it.
+        self.pause();
+        let deadline = Instant::now() + ATTACH_MAX;
+        while !all_threads_have(&pid, "State:\tT") {
+            if Instant::now() > deadline {
+                self.resume();
+                return Err(io::Error::other(format!("{} did not pause", self.name)));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        let freed = truncate_logs(&self.disk.data().join("log"));
+        self.resume();
+        freed
+    }
+
     /// Stops reading the output, or resumes. Returns an error if the output goes to a file.
     pub(crate) fn set_unread(&self, unread: bool) -> io::Result<()> {
         let reader = self.reader.as_ref();
@@ -434,4 +453,17 @@ fn all_threads_have(pid: &str, wanted: &str) -> bool {
     threads
         .flatten()
         .all(|thread| fs::read_to_string(thread.path().join("status")).is_ok_and(|status| status.contains(wanted)))
+}
+
+/// Truncates each write-ahead log to its own length, which frees the blocks behind its end.
+fn truncate_logs(directory: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            let file = fs::File::options().write(true).open(path)?;
+            file.set_len(file.metadata()?.len())?;
+            file.sync_all()?;
+        }
+    }
+    Ok(())
 }

@@ -127,7 +127,12 @@ fn inject_into_node(test: &mut TestRun, fault: FaultKind, node: usize) -> io::Re
             server.trace_syncs("error=EIO")?;
             server.may_end = true;
         }
-        FaultKind::Full { leave_mib, .. } => server.disk.fill(leave_mib << 20)?,
+        FaultKind::Full { leave_mib, .. } => {
+            if leave_mib == 0 {
+                server.free_preallocated_space()?;
+            }
+            server.disk.fill(leave_mib << 20)?;
+        }
         FaultKind::Unread(_) => server.set_unread(true)?,
         FaultKind::Clock { hours, .. } => {
             if test.cluster.launch.fake_clock.is_none() {
