@@ -8,11 +8,10 @@
 //! leases of other voters may expire later. Voters take turns to avoid a split vote. Each attempt starts with
 //! a pre-vote, so it doesn't disturb a leader that is still alive.
 //!
-//! The node also requests an election if there is no leader and another node joins, for example after all nodes have
-//! restarted.
+//! The node also requests elections if there is no leader after it or another member has started.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -31,6 +30,8 @@ const MARGIN: Duration = Duration::from_millis(5);
 const TURN: Duration = Duration::from_millis(60);
 /// The range of the random delay between two attempts, in milliseconds.
 const RETRY_MS: std::ops::RangeInclusive<u64> = 20..=35;
+/// The minimum delay before a node repeats an election that it requested after a member's start.
+const STARTUP_BACKOFF: Duration = Duration::from_millis(200);
 /// An append after a gap this long counts as a new contact, because the leader may have been presumed dead.
 const SILENT: Duration = Duration::from_millis(500);
 /// The maximum number of closed connections that wait to be handled. More would add no information.
@@ -101,7 +102,7 @@ impl LeaderContact {
 /// Handles closed connections one after the other until the node stops.
 pub(super) async fn handle_closed_connections(
     core: Core,
-    heard: std::sync::Arc<LeaderContact>,
+    heard: Arc<LeaderContact>,
     mut closed: mpsc::Receiver<Leader>,
     timings: Timings,
 ) {
@@ -146,25 +147,51 @@ async fn request_elections(core: &Core, heard: &LeaderContact, leader: Leader, t
     }
 }
 
-/// Requests an election when it is this node's turn, unless there is a leader or an election by then.
-pub(super) async fn elect_in_turn(core: &Core, leadership: &watch::Receiver<Leadership>) {
-    let (turn, term) = {
-        let metrics = core.metrics();
-        let metrics = metrics.borrow_watched();
-        let turn = metrics.membership_config.voter_ids().position(|id| id == metrics.id);
-        (turn.and_then(|turn| u32::try_from(turn).ok()), metrics.current_term)
-    };
-    let Some(turn) = turn else { return };
-    // The first voter waits too, because an append from a leader may be about to arrive.
-    tokio::time::sleep(TURN * (turn + 1)).await;
-    let begun = core.metrics().borrow_watched().current_term != term;
-    if leadership.borrow().leader.is_none() && !begun {
-        tracing::debug!(term, "no leader: requesting an election");
-        // If Raft has stopped, this node needs no leader.
-        let _stopped = core.trigger().elect(true).await;
-        // Wait for the result before another election can be requested.
-        tokio::time::sleep(TURN).await;
+/// Requests elections after each start of a member, until the regular election timeouts take over.
+pub(super) async fn handle_started_members(
+    core: Core,
+    leadership: watch::Receiver<Leadership>,
+    member_started: Arc<Notify>,
+    timings: Timings,
+) {
+    member_started.notified().await;
+    loop {
+        let elections = tokio::time::timeout(timings.election_max, elect_while_leaderless(&core, &leadership));
+        tokio::select! {
+            _ = elections => member_started.notified().await,
+            () = member_started.notified() => {}
+        }
     }
+}
+
+/// Requests an election in this node's turn, and again after growing delays, whenever there is no leader. One attempt
+/// isn't enough: the vote may be split, or the other voters may not be ready yet.
+async fn elect_while_leaderless(core: &Core, leadership: &watch::Receiver<Leadership>) {
+    let current_term = || core.metrics().borrow_watched().current_term;
+    // The first voter waits too, because an append from a leader may be about to arrive.
+    let mut delay = TURN * (1 + voters_before(core));
+    let mut backoff = STARTUP_BACKOFF;
+    loop {
+        let term = current_term();
+        tokio::time::sleep(delay).await;
+        // A new term means that an election is in progress.
+        if leadership.borrow().leader.is_none() && current_term() == term {
+            tracing::debug!(term, "no leader: requesting an election");
+            if core.trigger().elect(true).await.is_err() {
+                return;
+            }
+        }
+        delay = rand::rng().random_range(backoff..2 * backoff);
+        backoff += backoff / 2;
+    }
+}
+
+/// Returns the number of voters whose id is lower than this node's.
+fn voters_before(core: &Core) -> u32 {
+    let metrics = core.metrics();
+    let metrics = metrics.borrow_watched();
+    let voters = metrics.membership_config.voter_ids();
+    voters.map(|id| u32::from(id < metrics.id)).sum()
 }
 
 /// Returns this node's turn among the voters other than the leader. The order changes with each term. Returns `None` if

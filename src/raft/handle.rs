@@ -15,7 +15,7 @@ use openraft::{
 };
 use tokio::{
     runtime::Handle,
-    sync::{Semaphore, mpsc, oneshot, watch},
+    sync::{Notify, Semaphore, mpsc, oneshot, watch},
     time::Instant,
 };
 use tokio_util::{
@@ -73,8 +73,8 @@ pub(super) struct Inner {
     pub(super) heard: Arc<LeaderContact>,
     /// Ensures that the node receives one snapshot at a time.
     pub(super) receiving: Semaphore,
-    /// Ensures that the node requests one election at a time if there is no leader.
-    pub(super) electing: Semaphore,
+    /// Notified when this node or another member has started.
+    pub(super) member_started: Arc<Notify>,
     pub(super) runtime: Handle,
     /// Cancelled when the node stops serving other nodes.
     pub(super) stopping: CancellationToken,
@@ -162,7 +162,14 @@ impl Raft {
             acknowledgements: Arc::clone(&acknowledgements),
             opened: progress.opened(),
         };
+        let member_started = Arc::new(Notify::new());
         let tasks = [
+            tokio::spawn(failover::handle_started_members(
+                core.clone(),
+                leadership.clone(),
+                Arc::clone(&member_started),
+                options.timings,
+            )),
             tokio::spawn(leadership::track(
                 core.clone(),
                 Arc::clone(&progress),
@@ -194,7 +201,7 @@ impl Raft {
             snapshots,
             heard,
             receiving: Semaphore::new(1),
-            electing: Semaphore::new(1),
+            member_started,
             runtime: options.runtime,
             stopping: CancellationToken::new(),
             append_streams: TaskTracker::new(),
@@ -224,7 +231,9 @@ impl Raft {
             RaftError::APIError(Refused::NotAllowed(_)) => InitializeError::AlreadyInitialized,
             RaftError::APIError(Refused::NotInMembers(refused)) => InitializeError::Members(refused.to_string()),
             RaftError::Fatal(_) => InitializeError::ShuttingDown,
-        })
+        })?;
+        self.elect_if_no_leader();
+        Ok(())
     }
 
     /// Returns a receiver for the current leadership.

@@ -19,7 +19,7 @@ use super::{
     DiskSpace, Raft,
     codec::{self, Malformed},
     disk_space::Disks,
-    failover::{self, Leader, LeaderContact},
+    failover::{Leader, LeaderContact},
     fatal::Fatal,
     log::Log,
     snapshot::{self, Received, SNAPSHOT_HEADROOM_BYTES, SnapshotData},
@@ -267,21 +267,13 @@ impl Raft {
                 let _stopped = trigger.heartbeat().await;
             }
         } else {
-            self.elect_if_no_leader().await;
+            self.elect_if_no_leader();
         }
     }
 
-    /// Requests an election if there is no leader and this node knows of no election. Returns immediately if another
-    /// call is doing the same.
-    pub async fn elect_if_no_leader(&self) {
-        let leadership = self.leadership();
-        let Ok(_alone) = self.0.electing.try_acquire() else {
-            return;
-        };
-        if leadership.borrow().leader.is_none() {
-            let election = failover::elect_in_turn(&self.0.core, &leadership);
-            self.0.stopping.run_until_cancelled(election).await;
-        }
+    /// Requests elections early while there is no leader. Call this after a member has started.
+    pub fn elect_if_no_leader(&self) {
+        self.0.member_started.notify_one();
     }
 
     /// Handles a leadership transfer.

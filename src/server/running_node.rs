@@ -251,7 +251,7 @@ async fn start_node(
 /// have the longest log.
 async fn greet_members(name: NodeName, raft: Raft, peers: Arc<Peers>) {
     bootstrap::announce_to_members(name, raft.members(), peers).await;
-    raft.elect_if_no_leader().await;
+    raft.elect_if_no_leader();
 }
 
 /// Starts the log with the cluster's first configuration.

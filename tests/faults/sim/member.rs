@@ -224,7 +224,7 @@ impl Machine {
             let (name, raft) = (self.identity().name, raft.clone());
             tokio::spawn(async move {
                 bootstrap::announce_to_members(name, raft.members(), peers).await;
-                raft.elect_if_no_leader().await;
+                raft.elect_if_no_leader();
             });
         }
         if self
