@@ -50,7 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         [
             "roster/internal/v1/log.proto",
             "roster/internal/v1/peer.proto",
-            "roster/internal/v1/reply.proto",
+            "roster/internal/v1/command.proto",
         ],
         ["proto"],
     )?;

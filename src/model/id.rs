@@ -75,6 +75,12 @@ impl LogIndex {
 impl LeaseId {
     /// The smallest id that a caller may choose. The state machine assigns the ids below it.
     pub const FIRST_CALLER_CHOSEN: Self = Self(1 << 62);
+
+    /// Returns whether a caller may choose this id. The API has no numbers above `i64::MAX`.
+    #[must_use]
+    pub fn is_caller_chosen(self) -> bool {
+        self >= Self::FIRST_CALLER_CHOSEN && i64::try_from(self.0).is_ok()
+    }
 }
 
 /// The id of a cluster: a random number, never 0, that is printed as 16 hex digits. It is created with the cluster and

@@ -4,6 +4,9 @@ use std::{cmp::Ordering, fmt, ops::Deref, sync::Arc};
 
 use super::{InstanceId, Namespace, ServiceName};
 
+/// The key of a service.
+pub type ServiceKey = (Namespace, ServiceName);
+
 /// The key of an instance: namespace, service and id. Lists are sorted by key.
 ///
 /// Keys are reference-counted, because several maps contain each key, and writes copy the tree nodes of those maps.

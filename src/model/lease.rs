@@ -1,6 +1,6 @@
 //! Lease time, TTLs, and the kinds of lease that an instance can have.
 
-use std::time::Duration;
+use std::{num::NonZeroU32, time::Duration};
 
 use super::{
     LeaseId,
@@ -31,7 +31,7 @@ impl LeaseTime {
 
 /// The duration for which a lease lives without renewal: 1 s to 24 h, in whole milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ttl(u32);
+pub struct Ttl(NonZeroU32);
 
 /// An invalid TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,24 +40,23 @@ pub struct TtlError;
 
 impl Ttl {
     /// The TTL of an instance's own lease if the owner doesn't choose one.
-    pub const DEFAULT: Self = Self(15_000);
+    pub const DEFAULT: Self = Self(NonZeroU32::new(15_000).unwrap());
 
     /// Creates a TTL from milliseconds.
     ///
     /// # Errors
     /// Returns an error if the TTL is shorter than 1 s or longer than 24 h.
     pub fn from_ms(ms: u64) -> Result<Self, TtlError> {
-        if (TTL_MIN_MS..=TTL_MAX_MS).contains(&ms) {
-            u32::try_from(ms).map(Self).map_err(|_| TtlError)
-        } else {
-            Err(TtlError)
-        }
+        let valid = u32::try_from(ms)
+            .ok()
+            .filter(|_| (TTL_MIN_MS..=TTL_MAX_MS).contains(&ms));
+        valid.and_then(NonZeroU32::new).map(Self).ok_or(TtlError)
     }
 
     /// Returns the TTL in milliseconds.
     #[must_use]
     pub fn as_ms(self) -> u64 {
-        u64::from(self.0)
+        u64::from(self.0.get())
     }
 
     /// Returns the TTL as a duration.

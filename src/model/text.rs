@@ -1,5 +1,79 @@
-//! The string type of records.
+//! Compact strings, tags and metadata for records.
+//!
+//! Most records have few tags and metadata entries, so both are sorted slices. A B-tree would allocate space for eleven
+//! elements in each record that has any.
 
-/// A compact string for record fields. Strings of up to 15 bytes, the common case, are stored inline. Clones of longer
-/// strings share one allocation.
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+};
+
+/// A string that stores up to 15 bytes inline. Clones of longer strings share one allocation.
 pub type Text = ecow::EcoString;
+
+/// An immutable, sorted set of tags.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tags(Box<[Text]>);
+
+impl Deref for Tags {
+    type Target = [Text];
+
+    fn deref(&self) -> &[Text] {
+        &self.0
+    }
+}
+
+impl<T: Into<Text>> FromIterator<T> for Tags {
+    fn from_iter<I: IntoIterator<Item = T>>(tags: I) -> Self {
+        let sorted: BTreeSet<Text> = tags.into_iter().map(T::into).collect();
+        Self(sorted.into_iter().collect())
+    }
+}
+
+/// An immutable map of metadata, sorted by key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Metadata(Box<[(Text, Text)]>);
+
+impl Metadata {
+    /// Returns the value of a key.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&Text> {
+        let index = self.0.binary_search_by_key(&key, |(key, _)| key).ok()?;
+        Some(&self.0[index].1)
+    }
+}
+
+impl Deref for Metadata {
+    type Target = [(Text, Text)];
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<K: Into<Text>, V: Into<Text>> FromIterator<(K, V)> for Metadata {
+    /// Collects entries. If a key occurs several times, its last value wins.
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        let mut sorted = BTreeMap::new();
+        sorted.extend(entries.into_iter().map(|(key, value)| (key.into(), value.into())));
+        Self(sorted.into_iter().collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tags_are_sorted_and_unique() {
+        assert_eq!(*Tags::from_iter(["b", "ä", "a", "b"]), ["a", "b", "ä"]);
+    }
+
+    #[test]
+    fn last_value_of_a_metadata_key_wins() {
+        let metadata = Metadata::from_iter([("b", "1"), ("a", "2"), ("b", "3")]);
+        assert_eq!(*metadata, [("a".into(), "2".into()), ("b".into(), "3".into())]);
+        assert_eq!(metadata.get("b").unwrap(), "3");
+        assert_eq!(metadata.get("c"), None);
+    }
+}

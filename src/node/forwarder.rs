@@ -9,16 +9,16 @@ use bytes::Bytes;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    Clock, NodeError,
+    Clock, Node, NodeError,
     error::Failure,
     leader_clock::LeaderClock,
     proposer::{ProposerHandle, RenewalResults},
 };
 use crate::{
-    model::{LogIndex, Member, NodeId, Term},
+    model::{LeaseId, LogIndex, Member, NodeId, Revision, Term},
     peer::{Forwarded, PeerError, Peers},
     raft::{Leadership, Raft},
-    registry::CommandReply,
+    registry::{CommandReply, Outcome},
     wire::{
         deltas,
         internal::{
@@ -41,6 +41,24 @@ const RETRY_EVERY: Duration = Duration::from_millis(20);
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(1);
 /// The time to wait for the response to a forwarded call after its proposal deadline.
 const FORWARD_GRACE: Duration = Duration::from_millis(500);
+
+impl Node {
+    /// Proposes a request, and returns the registry's revision and the outcome once the request is applied.
+    ///
+    /// # Errors
+    /// Any [`NodeError`] of a write. Each variant says whether the write may have taken effect.
+    pub async fn write(&self, write: Write, deadline: Instant) -> Result<(Revision, Outcome), NodeError> {
+        if self.0.stop.is_cancelled() {
+            return Err(NodeError::ShuttingDown);
+        }
+        let (_, reply) = self.0.forwarder.write(write, deadline).await?;
+        let revision = reply.revision;
+        reply
+            .result
+            .map(|outcome| (revision, outcome))
+            .map_err(|rejection| NodeError::Rejected { rejection, revision })
+    }
+}
 
 /// Sends calls that only the leader can serve to the leader.
 #[derive(Clone)]
@@ -138,7 +156,7 @@ impl Forwarder {
     }
 
     /// Proposes a request, and returns the reply once the request is applied. `deadline` is the caller's.
-    pub(super) async fn write(&self, write: Write, deadline: Instant) -> Result<(LogIndex, CommandReply), NodeError> {
+    async fn write(&self, write: Write, deadline: Instant) -> Result<(LogIndex, CommandReply), NodeError> {
         let start = Instant::now();
         let deadline = deadline.min(start + CALL_TIMEOUT);
         let give_up = deadline.min(start + UNAVAILABLE_AFTER);
@@ -219,11 +237,7 @@ impl Forwarder {
 
     /// Sends renewals to the leader once. `ids` must be in ascending order. After a failure, the caller may try again,
     /// because renewing twice does no harm.
-    pub(super) async fn renew(
-        &self,
-        ids: Vec<crate::model::LeaseId>,
-        deadline: Instant,
-    ) -> Result<RenewalResults, Failure> {
+    pub(super) async fn renew(&self, ids: Vec<LeaseId>, deadline: Instant) -> Result<RenewalResults, Failure> {
         let propose_by = self.on_clock(deadline);
         match self.leader() {
             Leader::Local => self.proposer.renew(ids, None, propose_by).await,

@@ -4,10 +4,9 @@
 //! the leader's clock instead, computed from the clock reading in the leader's last response. That reading was taken
 //! before the response arrived, so the deadline can be too early but never too late.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::model::{NodeId, Term};
 
@@ -27,7 +26,7 @@ struct Reading {
 impl LeaderClock {
     /// Notes the reading in a response that has just arrived. `now` is this node's clock.
     pub(super) fn observe(&self, leader: NodeId, term: Term, leader_clock: Duration, now: Duration) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if last.is_none_or(|last| last.term <= term) {
             *last = Some(Reading {
                 term,
@@ -40,7 +39,7 @@ impl LeaderClock {
 
     /// Converts a deadline on this node's clock. Returns `None` before the first response of this leader.
     pub(super) fn convert(&self, leader: NodeId, term: Term, deadline: Duration) -> Option<Duration> {
-        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.0.lock();
         let last = last.filter(|last| (last.leader, last.term) == (leader, term))?;
         // A deadline before `arrived_at` maps to the reading itself, which is already in the leader's past.
         Some(last.leader_clock + deadline.saturating_sub(last.arrived_at))

@@ -33,7 +33,6 @@ use self::{
     barrier::{Barrier, BarrierHandle},
     format::FormatUpgrade,
     forwarder::{Forwarder, UNAVAILABLE_AFTER},
-    pins::Pins,
     proposer::{Proposer, ProposerHandle},
     renewals::{RenewalMerger, RenewalMergerHandle},
 };
@@ -41,15 +40,16 @@ pub use self::{
     clock::{Clock, MachineClock},
     error::NodeError,
     format::FORMAT_DELAY,
+    pins::Pins,
     status::{NodeStatus, StateHash},
 };
 use crate::{
     model::{ClusterId, LeaseId, Member, NodeId, NodeName, Position, Revision, Selector, Term, limits::TTL_MIN_MS},
     peer::Peers,
     raft::Raft,
-    registry::{Outcome, RenewalOutcome, State},
+    registry::{RenewalOutcome, State},
     watch::{Hub, Start, Watch, WatchError},
-    wire::request::{Consistency, ReadOptions, WatchStart, Write},
+    wire::request::{Consistency, ReadOptions, WatchStart},
 };
 
 /// The maximum time until a renewal is either confirmed or reported as unconfirmed.
@@ -159,10 +159,10 @@ impl Node {
         tasks.spawn(barrier_task.run(stop.clone()));
         tasks.spawn(format_upgrade.run(stop.clone()));
         let (pins, started) = (Arc::new(Pins::default()), clock.now());
-        tasks.spawn({
-            let (pins, stop) = (Arc::clone(&pins), stop.clone());
-            async move { pins.run(stop).await }
-        });
+        tasks.spawn(stop.clone().run_until_cancelled_owned({
+            let (pins, hub) = (pins.clone(), hub.clone());
+            async move { pins.evict_periodically(|| hub.view().state.revision()).await }
+        }));
         Self(Arc::new(Inner {
             cluster_id,
             node_id,
@@ -180,22 +180,6 @@ impl Node {
             stop,
             tasks,
         }))
-    }
-
-    /// Proposes a request, and returns the registry's revision and the outcome once the request is applied.
-    ///
-    /// # Errors
-    /// Any [`NodeError`] of a write. Each variant says whether the write may have taken effect.
-    pub async fn write(&self, write: Write, deadline: Instant) -> Result<(Revision, Outcome), NodeError> {
-        if self.0.stop.is_cancelled() {
-            return Err(NodeError::ShuttingDown);
-        }
-        let (_, reply) = self.0.forwarder.write(write, deadline).await?;
-        let revision = reply.revision;
-        reply
-            .result
-            .map(|outcome| (revision, outcome))
-            .map_err(|rejection| NodeError::Rejected { rejection, revision })
     }
 
     /// Renews leases. Returns the revision at which they were renewed, and the results in the order of `ids`. They are
@@ -335,23 +319,10 @@ impl Node {
         self.0.hub.view().state.revision()
     }
 
-    /// Pins a state for the later pages of a list, and returns the pin's number for the page token.
+    /// Returns the states that are pinned for the later pages of lists.
     #[must_use]
-    pub fn pin(&self, state: State) -> u64 {
-        self.0.pins.pin(state)
-    }
-
-    /// Returns the pinned state that a page token names.
-    ///
-    /// # Errors
-    /// `PageExpired` if the state is no longer pinned.
-    pub fn pinned(&self, number: u64) -> Result<State, NodeError> {
-        self.0.pins.pinned(number).ok_or(NodeError::PageExpired)
-    }
-
-    /// Unpins the state of a finished list.
-    pub fn unpin(&self, number: u64) {
-        self.0.pins.unpin(number);
+    pub fn pins(&self) -> &Pins {
+        &self.0.pins
     }
 
     /// Returns the id of the cluster.

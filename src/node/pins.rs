@@ -1,137 +1,111 @@
 //! Pins the registry's state for paginated lists.
 //!
-//! A page token holds the number of a pin. Later pages are read from the pinned state, so all pages show the same
+//! A page token contains the id of a pin. Later pages are read from the pinned state, so all pages show the same
 //! revision. Unused pins expire. When a limit is exceeded, the oldest pin is dropped.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
-use tokio::{sync::Notify, time::Instant};
-use tokio_util::sync::CancellationToken;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::registry::State;
+use crate::{model::Revision, registry::State};
 
 const PINS_MAX: usize = 64;
 /// The time that a state stays pinned after its last page was read.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on the estimated memory of old records that only pins keep alive.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
-/// The estimated memory that a pinned state costs for each later revision: a large record and its share of the maps.
+/// The estimated memory that pinning costs for each later revision: a large record and its share of the maps.
 const REVISION_COST_BYTES: u64 = 2_048;
+const EVICT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The states that a node has pinned.
+#[derive(Debug, Default)]
+pub struct Pins(Mutex<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    last_id: u64,
+    /// The pins, oldest first.
+    pins: VecDeque<Pin>,
+}
 
 #[derive(Debug)]
 struct Pin {
-    number: u64,
+    id: u64,
     state: State,
-    until: Instant,
-}
-
-/// The last pin number, and the pins from oldest to newest.
-#[derive(Debug, Default)]
-pub(super) struct Pins {
-    pins: Mutex<(u64, VecDeque<Pin>)>,
-    pinned: Notify,
+    expires_at: Instant,
 }
 
 impl Pins {
-    /// Pins a state and returns the pin's number.
-    pub(super) fn pin(&self, state: State) -> u64 {
-        let now = Instant::now();
-        let present = state.revision().0;
-        let mut guard = self.lock();
-        let (last, pins) = &mut *guard;
-        *last += 1;
-        let number = *last;
-        pins.push_back(Pin {
-            number,
-            state,
-            until: now + PIN_TIMEOUT,
-        });
-        let cost = |pin: &Pin| {
-            present
-                .saturating_sub(pin.state.revision().0)
-                .saturating_mul(REVISION_COST_BYTES)
-        };
-        while pins.len() > PINS_MAX || pins.iter().map(cost).sum::<u64>() > PINNED_MAX_BYTES {
-            pins.pop_front();
+    /// Pins a state and returns the pin's id.
+    pub fn pin(&self, state: State) -> u64 {
+        let mut inner = self.0.lock();
+        inner.last_id += 1;
+        let (id, expires_at) = (inner.last_id, Instant::now() + PIN_TIMEOUT);
+        inner.pins.push_back(Pin { id, state, expires_at });
+        if inner.pins.len() > PINS_MAX {
+            inner.pins.pop_front();
         }
-        drop(guard);
-        self.pinned.notify_one();
-        number
+        id
     }
 
-    /// Unpins states when they expire, and all of them when `stop` is cancelled.
-    pub(super) async fn run(&self, stop: CancellationToken) {
-        let freeing = async {
-            loop {
-                match self.free_expired() {
-                    Some(next) => tokio::time::sleep_until(next).await,
-                    None => self.pinned.notified().await,
-                }
-            }
-        };
-        stop.run_until_cancelled(freeing).await;
-        self.lock().1.clear();
-    }
-
-    /// Unpins the states that have expired, and returns when the next one expires.
-    fn free_expired(&self) -> Option<Instant> {
+    /// Returns a state if it is still pinned, and restarts the pin's timeout.
+    pub fn get(&self, id: u64) -> Option<State> {
         let now = Instant::now();
-        let mut guard = self.lock();
-        guard.1.retain(|pin| pin.until > now);
-        guard.1.iter().map(|pin| pin.until).min()
-    }
-
-    /// Returns the state with this number if it is still pinned, and restarts its expiry.
-    pub(super) fn pinned(&self, number: u64) -> Option<State> {
-        let now = Instant::now();
-        let mut guard = self.lock();
-        let pin = guard.1.iter_mut().find(|pin| pin.number == number && pin.until > now)?;
-        pin.until = now + PIN_TIMEOUT;
+        let mut inner = self.0.lock();
+        let pin = inner.pins.iter_mut().find(|pin| pin.id == id && pin.expires_at > now)?;
+        pin.expires_at = now + PIN_TIMEOUT;
         Some(pin.state.clone())
     }
 
-    pub(super) fn unpin(&self, number: u64) {
-        self.lock().1.retain(|pin| pin.number != number);
+    /// Unpins the state of a finished list.
+    pub fn unpin(&self, id: u64) {
+        self.0.lock().pins.retain(|pin| pin.id != id);
     }
 
-    fn lock(&self) -> MutexGuard<'_, (u64, VecDeque<Pin>)> {
-        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Periodically drops the pins that have expired or keep too many old records alive. Never returns.
+    pub(super) async fn evict_periodically(&self, current_revision: impl Fn() -> Revision) {
+        loop {
+            tokio::time::sleep(EVICT_INTERVAL).await;
+            // Pins share their old records, so the oldest pin determines the cost.
+            let oldest = current_revision()
+                .0
+                .saturating_sub(PINNED_MAX_BYTES / REVISION_COST_BYTES);
+            let keep = |pin: &Pin| pin.expires_at > Instant::now() && pin.state.revision().0 >= oldest;
+            self.0.lock().pins.retain(keep);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
 
-    fn pinned_versions(pins: &Pins) -> usize {
-        pins.lock().1.len()
+    /// Runs the eviction for some time, and returns the number of pins that remain.
+    async fn evict_for(pins: &Pins, duration: Duration, revision: u64) -> usize {
+        let eviction = pins.evict_periodically(|| Revision(revision));
+        tokio::time::timeout(duration, eviction).await.unwrap_err();
+        pins.0.lock().pins.len()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn versions_are_freed_when_they_expire() {
-        let (pins, stop) = (Arc::new(Pins::default()), CancellationToken::new());
-        let running = tokio::spawn({
-            let (pins, stop) = (Arc::clone(&pins), stop.clone());
-            async move { pins.run(stop).await }
-        });
+    async fn unused_pins_expire() {
+        let pins = Pins::default();
         let (first, second) = (pins.pin(State::default()), pins.pin(State::default()));
-        tokio::time::sleep(PIN_TIMEOUT / 2).await;
-        assert!(pins.pinned(second).is_some(), "reading a page restarts the expiry");
-        tokio::time::sleep(PIN_TIMEOUT / 2 + Duration::from_millis(10)).await;
-        assert_eq!(pinned_versions(&pins), 1);
-        assert!(pins.pinned(first).is_none());
-        tokio::time::sleep(PIN_TIMEOUT + Duration::from_millis(10)).await;
-        assert_eq!(pinned_versions(&pins), 0);
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2, 0).await, 2);
+        assert!(pins.get(second).is_some(), "reading a page restarts the timeout");
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, 0).await, 1);
+        assert!(pins.get(first).is_none());
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT, 0).await, 0);
+    }
 
+    #[tokio::test(start_paused = true)]
+    async fn later_writes_evict_a_pin() {
+        let pins = Pins::default();
         pins.pin(State::default());
-        stop.cancel();
-        running.await.unwrap();
-        assert_eq!(pinned_versions(&pins), 0, "the shutdown unpins all versions");
+        let limit = PINNED_MAX_BYTES / REVISION_COST_BYTES;
+        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, limit).await, 1);
+        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, limit + 1).await, 0);
     }
 }

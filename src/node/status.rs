@@ -1,8 +1,7 @@
 //! The status of a node, and the hash of its state.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::{Node, NodeError};
@@ -10,7 +9,6 @@ use crate::{
     blocking,
     model::{LogIndex, Member},
     raft::Role,
-    registry::State,
     wire::snapshot,
 };
 
@@ -89,28 +87,9 @@ impl Node {
                 Err(_elapsed) => return Err(self.0.forwarder.explain(super::error::Failure::NoQuorum)),
             }
         };
-        let hash = blocking::run(move || content_hash(&state))
+        let hash = blocking::run(move || snapshot::state_hash(&state).to_vec())
             .await
             .map_err(|_stopped| NodeError::ShuttingDown)?;
         Ok(Ok(StateHash { applied_index, hash }))
     }
-}
-
-/// Hashes what a snapshot of this state would contain.
-fn content_hash(state: &State) -> Vec<u8> {
-    struct Sink(Sha256);
-    impl io::Write for Sink {
-        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.update(bytes);
-            Ok(bytes.len())
-        }
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-    let mut sink = Sink(Sha256::new());
-    for item in state.items() {
-        snapshot::write_item(&mut sink, &item).expect("writing to a hash can't fail");
-    }
-    sink.0.finalize().to_vec()
 }

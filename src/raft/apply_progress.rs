@@ -3,13 +3,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, oneshot, watch},
     time::Instant,
@@ -135,7 +133,7 @@ impl ApplyProgress {
     /// Sets the applied index, and sends the state to the callers that wait for exactly this index.
     pub(super) fn applied(&self, index: u64, state: impl FnOnce() -> State) {
         let reached = {
-            let mut at = lock(&self.at);
+            let mut at = self.at.lock();
             at.applied = Some(index);
             if at.waiting.is_empty() {
                 return;
@@ -156,7 +154,7 @@ impl ApplyProgress {
     /// Returns the state at exactly `index`, or a receiver for it if the index hasn't been applied yet. There is no
     /// state if the index has passed, or if too many callers are waiting.
     pub(super) fn state_at(&self, index: LogIndex, now: impl FnOnce() -> (LogIndex, State)) -> StateAt {
-        let mut at = lock(&self.at);
+        let mut at = self.at.lock();
         if at.applied.is_some_and(|applied| applied >= index.0) {
             drop(at);
             // The published state is never ahead of the applied one. It may be behind by the current batch.
@@ -177,7 +175,7 @@ impl ApplyProgress {
 
     /// Records the registry's next deadline and the size of its remembered requests.
     pub(super) fn observe(&self, registry: &mut Registry) {
-        let mut growth = lock(&self.growth);
+        let mut growth = self.growth.lock();
         growth.remembered_bytes = registry.state().remembered_bytes();
         let remembered_bytes = growth.remembered_bytes.max(growth.last_snapshot.remembered_bytes);
         // Lease time only advances while there is a deadline, and requests are forgotten by lease time.
@@ -198,7 +196,7 @@ impl ApplyProgress {
 
     /// Records that an entry was applied, with its size in the log, its renewals, and the number of instances after it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
-        let mut growth = lock(&self.growth);
+        let mut growth = self.growth.lock();
         growth.log_bytes += log_bytes as u64;
         growth.renewals += renewals as u64;
         growth.instances = instances;
@@ -207,7 +205,7 @@ impl ApplyProgress {
 
     /// Records that a snapshot with this number of instances was started. Resets the growth counters.
     pub(super) fn snapshot_begun(&self, instances: usize) {
-        let mut growth = lock(&self.growth);
+        let mut growth = self.growth.lock();
         growth.instances = instances;
         growth.building = Some(Covered {
             log_bytes: std::mem::take(&mut growth.log_bytes),
@@ -219,7 +217,7 @@ impl ApplyProgress {
 
     /// Records that a snapshot of this size was completed.
     pub(super) fn snapshot_built(&self, bytes: u64) {
-        let mut growth = lock(&self.growth);
+        let mut growth = self.growth.lock();
         growth.last_snapshot_bytes = bytes;
         if let Some(covered) = growth.building.take() {
             growth.last_snapshot = covered;
@@ -229,7 +227,7 @@ impl ApplyProgress {
 
     /// Records that a snapshot ran out of disk space. Restores the growth counters and defers the next attempt.
     pub(super) fn snapshot_given_up(&self) {
-        let mut growth = lock(&self.growth);
+        let mut growth = self.growth.lock();
         let covered = growth.building.take().unwrap_or_default();
         growth.log_bytes += covered.log_bytes;
         growth.renewals += covered.renewals;
@@ -240,14 +238,14 @@ impl ApplyProgress {
     /// Returns the size of the last snapshot and of the log since then. This is roughly the maximum size of the next
     /// snapshot.
     pub(super) fn next_snapshot_bytes(&self) -> u64 {
-        let growth = lock(&self.growth);
+        let growth = self.growth.lock();
         let building = growth.building.map_or(0, |covered| covered.log_bytes);
         growth.last_snapshot_bytes + growth.log_bytes + building
     }
 
     /// Sets whether disk space is low, which makes snapshots due earlier.
     pub(super) fn set_low_space(&self, low: bool) {
-        let mut growth = lock(&self.growth);
+        let mut growth = self.growth.lock();
         growth.low_space = low;
         self.notify_if_due(&growth);
     }
@@ -260,10 +258,10 @@ impl ApplyProgress {
 
     /// Waits until a snapshot is due. Until one is started, further calls return immediately.
     pub(super) async fn snapshot_due(&self) {
-        while !lock(&self.growth).is_due() {
+        while !self.growth.lock().is_due() {
             self.snapshot_due.notified().await;
         }
-        let not_before = lock(&self.growth).not_before.take();
+        let not_before = self.growth.lock().not_before.take();
         if let Some(not_before) = not_before {
             tokio::time::sleep_until(not_before).await;
         }
@@ -274,10 +272,6 @@ impl ApplyProgress {
 pub(super) enum StateAt {
     Known(Option<Box<State>>),
     Awaited(oneshot::Receiver<State>),
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -10,12 +10,10 @@
 //!
 //! The node also requests elections if there is no leader after it or another member has started.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver as _;
+use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -66,7 +64,7 @@ impl LeaderContact {
 
     /// Records that an append arrived from this leader.
     pub(super) fn heard(&self, leader: Leader) {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         if last.is_none_or(|(known, _)| known.term <= leader.term) {
             let before = last.replace((leader, Instant::now()));
             if before.is_none_or(|(known, at)| known != leader || at.elapsed() > SILENT) {
@@ -95,7 +93,7 @@ impl LeaderContact {
 
     /// Returns the leader of the latest term that has sent an append, and the time of its last append.
     pub(super) fn last(&self) -> Option<(Leader, Instant)> {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last.lock()
     }
 }
 

@@ -31,6 +31,7 @@ use super::{
     snapshot,
     types::{LogEntry, Membership, NodeAddress, Record, SnapshotMeta, StoredMembership, log_id},
 };
+use crate::registry::invariants::assert_invariants;
 use crate::{
     model::{LeaseId, LeaseTime},
     registry::{Format, Registry, State},
@@ -146,7 +147,7 @@ impl Recording {
 fn apply(registry: &mut Registry, record: &Record) {
     if let EntryPayload::Normal(entry) = &record.payload {
         registry.apply(entry.entry());
-        assert_eq!(registry.state().check_invariants(), Ok(()));
+        assert_invariants(registry.state());
     }
 }
 
@@ -161,7 +162,7 @@ fn replayed(mut registry: Registry, records: &[Record]) -> String {
 fn line(record: &Record, state: &State) -> String {
     let mut items = Vec::new();
     for item in state.items() {
-        write_item(&mut items, &item).unwrap();
+        write_item(&mut items, &item);
     }
     let hash: String = Sha256::digest(items).iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{} {hash}\n", record.log_id.index())

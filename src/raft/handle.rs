@@ -1,10 +1,6 @@
 //! The handle through which other modules use Raft.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use openraft::{
@@ -13,6 +9,7 @@ use openraft::{
     errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftError},
     raft::ClientWriteResult,
 };
+use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
     sync::{Notify, Semaphore, mpsc, oneshot, watch},
@@ -390,12 +387,6 @@ impl Raft {
         codec::members_of(self.0.core.metrics().borrow_watched().membership_config.membership())
     }
 
-    /// Returns the member with this id.
-    #[must_use]
-    pub fn member(&self, node_id: NodeId) -> Option<Member> {
-        self.members().into_iter().find(|member| member.node_id == node_id)
-    }
-
     /// Waits until this node has applied the entry at `index`, and returns the state at exactly that index. Returns
     /// `None` if the index has passed, if a snapshot skips it, or if too many callers are waiting.
     pub async fn state_at(&self, index: LogIndex) -> Option<State> {
@@ -466,7 +457,7 @@ impl Raft {
         if self.0.core.shutdown().await.is_err() {
             tracing::warn!("raft did not shut down cleanly");
         }
-        let tasks = std::mem::take(&mut *self.0.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let tasks = std::mem::take(&mut *self.0.tasks.lock());
         for task in tasks {
             task.abort();
             // The task has either finished or been aborted.

@@ -4,7 +4,7 @@ use std::{
     fmt::Debug,
     io,
     ops::{Bound, RangeBounds},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use openraft::{
     OptionalSend, RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use tokio::sync::oneshot;
 
@@ -56,11 +57,7 @@ impl Log {
 
     /// Returns this node's latest vote. No other node can learn of a vote before this method returns it.
     pub(super) fn latest_vote(&self) -> Option<Vote> {
-        *self.cast()
-    }
-
-    fn cast(&self) -> MutexGuard<'_, Option<Vote>> {
-        self.cast.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.cast.lock()
     }
 
     /// Returns the last index, even if a snapshot has replaced the whole log.
@@ -181,7 +178,7 @@ impl Log {
     }
 
     pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tail.lock()
     }
 }
 
@@ -248,7 +245,7 @@ impl RaftLogReader<TypeConfig> for Log {
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         let stored = self.vote()?;
-        let mut cast = self.cast();
+        let mut cast = self.cast.lock();
         *cast = cast.or(stored);
         Ok(stored)
     }
@@ -316,7 +313,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        *self.cast() = Some(*vote);
+        *self.cast.lock() = Some(*vote);
         let bytes: Bytes = codec::vote_to_proto(vote).encode_to_vec().into();
         self.set_marker_durably(Marker::Vote, bytes).await
     }

@@ -26,7 +26,7 @@ use openraft::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{
     codec, commit_notice,
@@ -40,7 +40,7 @@ use crate::{
     model::NodeId,
     peer::{ConnectionClass, PeerError, Peers},
     storage::SnapshotBytes,
-    wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk},
+    wire::internal::{self, SnapshotChunk, SnapshotHead, peer_client::PeerClient, snapshot_chunk::Chunk},
 };
 
 /// The maximum time until the other node accepts a stream of appends.
@@ -124,6 +124,17 @@ impl RaftConnection {
         }
     }
 
+    /// Returns a client for the node, and a request that carries this node's identity.
+    fn prepare<T>(
+        &self,
+        class: ConnectionClass,
+        message: T,
+    ) -> Result<(PeerClient<Channel>, Request<T>), Unreachable<TypeConfig>> {
+        let unreachable = |error: PeerError| Unreachable::new(&error);
+        let client = self.peers.client(self.target, class).map_err(unreachable)?;
+        Ok((client, self.peers.request(self.target, message).map_err(unreachable)?))
+    }
+
     /// Returns an error if the node is quarantined.
     fn check_quarantine(&self) -> Result<(), Unreachable<TypeConfig>> {
         if self.acknowledgements.is_quarantined(self.target) {
@@ -144,14 +155,7 @@ impl RaftConnection {
             pre_vote,
             leader_transfer: request.leadership_transfer,
         };
-        let mut client = self
-            .peers
-            .client(self.target, ConnectionClass::Control)
-            .map_err(|error| unreachable(&error))?;
-        let sent = self
-            .peers
-            .request(self.target, sent)
-            .map_err(|error| unreachable(&error))?;
+        let (mut client, sent) = self.prepare(ConnectionClass::Control, sent)?;
         let held = self.acknowledgements.held_by(self.target);
         let answer = tokio::time::timeout(option.hard_ttl(), client.vote(sent)).await;
         let answer = answer.map_err(|_elapsed| self.timeout(RPCTypes::Vote, option.hard_ttl()))?;
@@ -185,14 +189,7 @@ impl RaftConnection {
             known.record_leadership(request.vote.leader_id.term, request.leader_commit);
             codec::append_request_to_proto(&request)
         });
-        let mut client = self
-            .peers
-            .client(self.target, self.class)
-            .map_err(|error| unreachable(&error))?;
-        let requests = self
-            .peers
-            .request(self.target, requests)
-            .map_err(|error| unreachable(&error))?;
+        let (mut client, requests) = self.prepare(self.class, requests)?;
         let answers = tokio::time::timeout(OPEN_MAX, client.append(requests)).await;
         let answers = answers.map_err(|_elapsed| self.timeout(RPCTypes::AppendEntries, OPEN_MAX))?;
         let (known, disks, target) = (Arc::clone(&self.acknowledgements), Arc::clone(&self.disks), self.target);
@@ -274,15 +271,8 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.check_quarantine()?;
-        let mut client = self
-            .peers
-            .client(self.target, ConnectionClass::Snapshot)
-            .map_err(|error| unreachable(&error))?;
         let (chunks, outbound) = mpsc::channel(CHUNKS_WAITING_MAX);
-        let request = self
-            .peers
-            .request(self.target, ReceiverStream::new(outbound))
-            .map_err(|error| unreachable(&error))?;
+        let (mut client, request) = self.prepare(ConnectionClass::Snapshot, ReceiverStream::new(outbound))?;
         // This task exits after the last chunk, or is aborted when this function returns.
         let reading = AbortOnDropHandle::new(tokio::spawn(send_chunks(vote, snapshot, chunks)));
         tokio::pin!(cancel);
@@ -318,14 +308,7 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
-        let mut client = self
-            .peers
-            .client(self.target, ConnectionClass::Control)
-            .map_err(|error| unreachable(&error))?;
-        let sent = self
-            .peers
-            .request(self.target, codec::transfer_to_proto(&request))
-            .map_err(|error| unreachable(&error))?;
+        let (mut client, sent) = self.prepare(ConnectionClass::Control, codec::transfer_to_proto(&request))?;
         let answer = tokio::time::timeout(option.hard_ttl(), client.transfer_leader(sent)).await;
         let answer = answer.map_err(|_elapsed| self.timeout(RPCTypes::TransferLeader, option.hard_ttl()))?;
         Ok(if answer.map_err(|status| rpc_error(&status))?.into_inner().accepted {
@@ -372,10 +355,6 @@ fn read_chunk(file: &mut SnapshotBytes) -> io::Result<Bytes> {
     let mut piece = Vec::with_capacity(CHUNK_BYTES);
     file.take(CHUNK_BYTES as u64).read_to_end(&mut piece)?;
     Ok(piece.into())
-}
-
-fn unreachable(error: &PeerError) -> Unreachable<TypeConfig> {
-    Unreachable::new(error)
 }
 
 /// Converts an error response. openraft delays further attempts only if a node is unreachable, so a node that rejects

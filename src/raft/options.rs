@@ -8,8 +8,6 @@ use tokio::runtime::Handle;
 use super::{Fatal, KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, StartError, Timings};
 use crate::{storage::Identity, wire::FORMAT};
 
-/// The number of records by which a learner may lag and still count as caught up. Roster adds no learners yet.
-const LAG_MAX: u64 = 10_000_000;
 /// The minimum number of records to purge together. Fewer aren't worth a range deletion.
 const PURGE_BATCH: u64 = 5_000;
 /// The maximum number of records in one append to a follower. Their size is limited too (see `log.rs`).
@@ -88,7 +86,6 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         // `take_snapshots` triggers snapshots, because openraft can count neither bytes nor renewals.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: options.kept_behind_snapshot,
-        replication_lag_threshold: LAG_MAX,
         purge_batch_size: PURGE_BATCH.min(options.kept_behind_snapshot / 2 + 1),
         max_payload_entries: APPEND_MAX_RECORDS,
         api_channel_size: Some(CORE_QUEUE_MAX),

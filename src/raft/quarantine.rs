@@ -11,12 +11,10 @@
 //! This protection has limits. Only a node that has led knows what others acknowledged, so only such nodes can detect
 //! the loss. They store what they know periodically, not before each acknowledgement takes effect.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 
 use super::{
@@ -71,7 +69,7 @@ impl Acknowledgements {
     /// Returns the acknowledgements to store, or `None` if they haven't changed. Must be called periodically, because
     /// [`Acknowledgements::may_be_complete`] relies on the previous call.
     pub(super) fn to_store(&self) -> Option<Bytes> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.held_before = inner.held.clone();
         if std::mem::replace(&mut inner.stored, true) || inner.held.is_empty() {
             return None;
@@ -86,7 +84,7 @@ impl Acknowledgements {
 
     /// Records that this node leads `term`, and that everything through `committed` is committed.
     pub(super) fn record_leadership(&self, term: u64, committed: Option<LogId>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if term > inner.term {
             inner.term = term;
             inner.matched.clear();
@@ -100,7 +98,7 @@ impl Acknowledgements {
     /// Late responses of earlier terms are ignored, because the acknowledged record may have been replaced since. It
     /// would then belong to a different log than `committed`, so the two couldn't be compared.
     pub(super) fn acknowledged(&self, peer: NodeId, term: u64, matched: LogId) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if term != inner.term {
             return;
         }
@@ -117,7 +115,7 @@ impl Acknowledgements {
     /// Handles a peer's report to this node, as the leader of `term`, that its log differs at a record. Returns whether
     /// the peer is quarantined for that.
     pub(super) fn report_conflict(&self, peer: NodeId, term: u64, at: LogId) -> bool {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let matched = inner.matched.get(&peer.0).filter(|_| term == inner.term);
         let known = matched.max(inner.held.get(&peer.0)).copied();
         let Some(known) = known.filter(|known| at.index() <= known.index()) else {
@@ -136,20 +134,20 @@ impl Acknowledgements {
 
     /// Returns whether a peer is quarantined, so that nothing may be replicated to it.
     pub(super) fn is_quarantined(&self, peer: NodeId) -> bool {
-        self.lock().quarantined.contains(&peer.0)
+        self.inner.lock().quarantined.contains(&peer.0)
     }
 
     /// Returns the last record that a voter must still have. Must be called before requesting the vote: the response
     /// may be older than an acknowledgement that arrives before it.
     pub(super) fn held_by(&self, voter: NodeId) -> Option<LogId> {
-        self.lock().held.get(&voter.0).copied()
+        self.inner.lock().held.get(&voter.0).copied()
     }
 
     /// Returns false if a peer is quarantined, or if `last`, its reported last index, is below what it had acknowledged
     /// at the latest call of `to_store`. Newer acknowledgements are ignored, because the peer may have sent them after
     /// it reported `last`.
     pub(super) fn may_be_complete(&self, peer: NodeId, last: LogIndex) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let held = inner.held_before.get(&peer.0);
         !inner.quarantined.contains(&peer.0) && held.is_none_or(|held| held.index() <= last.0)
     }
@@ -166,10 +164,6 @@ impl Acknowledgements {
             "node lost log entries that it had acknowledged: ignoring its vote; restore its data directory, or stop it"
         );
         false
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

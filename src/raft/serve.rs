@@ -1,16 +1,13 @@
 //! Handles Raft messages from other nodes.
 
-use std::{
-    io::Write as _,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io::Write as _, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream};
 use openraft::{
     async_runtime::watch::WatchReceiver as _,
     raft::{AppendEntriesRequest, VoteRequest},
 };
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use tonic::Status;
@@ -64,7 +61,15 @@ impl Consensus for Raft {
         chunks: MessageStream<SnapshotChunk>,
     ) -> BoxFuture<'static, Result<SnapshotResponse, Status>> {
         let raft = self.clone();
-        async move { raft.serve_snapshot(from, chunks).await }.boxed()
+        Box::pin(async move {
+            // A shutdown aborts the transfer, because openraft logs an error if a snapshot reaches its stopped core.
+            let result = raft
+                .0
+                .stopping
+                .run_until_cancelled(raft.serve_snapshot(from, chunks))
+                .await;
+            result.unwrap_or_else(|| Err(stopped(())))
+        })
     }
 
     fn greeted(&self, from: NodeId) -> BoxFuture<'static, ()> {
@@ -174,7 +179,7 @@ impl Raft {
                 .map_err(stopped)
         });
         let problem = move || async move {
-            let problem = problem.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let problem = problem.lock().take();
             problem.map(Err)
         };
         answers
@@ -255,7 +260,7 @@ impl Raft {
     /// immediately instead of waiting for the delay after a failed attempt. If there is no leader, an election may
     /// succeed now.
     pub async fn serve_greeting(&self, from: NodeId) {
-        if self.check_running().is_err() || self.member(from).is_none() {
+        if self.check_running().is_err() || self.members().iter().all(|member| member.node_id != from) {
             return;
         }
         let leader = self.leadership().borrow().leader;
@@ -419,7 +424,7 @@ impl IncomingAppends {
 
     /// Closes the stream with a status that tells the leader why.
     fn end_with<T>(&mut self, why: Status) -> Option<T> {
-        *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
+        *self.problem.lock() = Some(why);
         self.ended = true;
         None
     }

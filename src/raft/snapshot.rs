@@ -195,7 +195,7 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
     let mut begun = Instant::now();
     let mut piece = Vec::with_capacity(PIECE_BYTES);
     for item in state.items() {
-        write_item(&mut piece, &item)?;
+        write_item(&mut piece, &item);
         if piece.len() >= PIECE_BYTES {
             file.write_all(&piece)?;
             piece.clear();
@@ -216,7 +216,7 @@ pub(super) fn encoded_bytes(state: &State) -> u64 {
     let mut encoded = Vec::new();
     let sizes = state.items().map(|item| {
         encoded.clear();
-        write_item(&mut encoded, &item).expect("writing to a Vec can't fail");
+        write_item(&mut encoded, &item);
         encoded.len() as u64
     });
     sizes.sum()
@@ -297,8 +297,8 @@ mod tests {
                 region: Default::default(),
                 zone: Default::default(),
                 version: Default::default(),
-                tags: Tags::new(),
-                metadata: Metadata::from([("filler", "x".repeat(1_000))]),
+                tags: Tags::default(),
+                metadata: Metadata::from_iter([("filler", "x".repeat(1_000))]),
                 status: Status::Up,
                 incarnation: Incarnation(0),
             },
@@ -347,7 +347,7 @@ mod tests {
         file.write_all(&0_u32.to_le_bytes()).unwrap();
         let mut body = Vec::new();
         for item in registry.state().items() {
-            write_item(&mut body, &item).unwrap();
+            write_item(&mut body, &item);
         }
         let mut newer = Vec::new();
         prost::encoding::uint32::encode(99, &1, &mut newer);
@@ -376,7 +376,7 @@ mod tests {
             file.write_all(&0_u32.to_le_bytes()).unwrap();
             let mut body = Vec::new();
             for item in registry.state().items() {
-                write_item(&mut body, &item).unwrap();
+                write_item(&mut body, &item);
             }
             file.write_all(&body).unwrap();
             file.write_all(ending).unwrap();
@@ -389,7 +389,7 @@ mod tests {
         let state = registry.state().items().next().unwrap();
         for item in [state.clone(), state].into_iter().chain(registry.state().items()) {
             let mut bytes = Vec::new();
-            write_item(&mut bytes, &item).unwrap();
+            write_item(&mut bytes, &item);
             file.write_all(&bytes).unwrap();
         }
         let error = read(&file.commit().unwrap(), &Fatal::default()).unwrap_err();

@@ -25,7 +25,6 @@ use crate::{
     registry::{Applied, Registry, State},
     storage::SnapshotStore,
     watch::Hub,
-    wire,
 };
 
 /// The maximum number of entries that are published together.
@@ -55,6 +54,8 @@ pub(crate) struct StateMachine {
 /// The results of entries that have been applied but not yet published.
 #[derive(Default)]
 struct Batch {
+    /// The last entry of the batch, or `None` if the batch is empty.
+    last: Option<LogId>,
     changes: Vec<crate::registry::Change>,
     answers: Vec<(ApplyResponder<TypeConfig>, Applied)>,
 }
@@ -122,18 +123,14 @@ impl StateMachine {
                 let instances = self.registry.state().instance_count();
                 self.progress
                     .record_growth(entry.size_bytes(), entry.entry().renewals.len(), instances);
-                let changes = std::mem::take(&mut applied.changes);
-                for instance in changes.iter().filter_map(|change| change.after.as_ref()) {
-                    // Encode the instance once, for all readers.
-                    wire::instance::encode(instance);
-                }
-                batch.changes.extend(changes);
+                batch.changes.extend(std::mem::take(&mut applied.changes));
             }
             EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(record.log_id), membership);
             }
         }
         self.applied = Some(record.log_id);
+        batch.last = self.applied;
         self.progress
             .applied(record.log_id.index(), || self.registry.state().clone());
         if let Some(responder) = responder {
@@ -144,14 +141,15 @@ impl StateMachine {
 
     /// Publishes a batch, and only then sends the responses.
     fn publish(&mut self, batch: &mut Batch) {
-        let Some(applied) = self.applied else { return };
-        let Batch { changes, answers } = std::mem::take(batch);
+        let Batch { last, changes, answers } = std::mem::take(batch);
+        let Some(applied) = last else { return };
         self.hub
             .publish(self.registry.state().clone(), LogIndex(applied.index()), changes);
         self.progress.observe(&mut self.registry);
         for (responder, applied) in answers {
             responder.send(applied);
         }
+        self.log.tail().evict_applied(applied.index());
     }
 }
 

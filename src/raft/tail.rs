@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 
 use super::types::Record;
 
-/// The maximum number of records. This is enough for the records that are being replicated or applied, and for a
-/// follower that is slightly behind. Older records are read from the store, which caches their bytes. Decoded records
-/// take several times as much memory.
+/// The maximum number of records. Older ones are read from the store, which caches their bytes. Decoded records take
+/// several times as much memory.
 const RECORDS_MAX: usize = 4_096;
 /// The maximum encoded size of the records. A larger record is kept alone.
 const BYTES_MAX: usize = 512 << 10;
+/// The number of records that stay cached after they were applied, for a follower that is slightly behind.
+const APPLIED_RECORDS_KEPT: u64 = 8;
 
 /// The newest records of the log, without gaps.
 #[derive(Debug, Default)]
@@ -55,7 +56,12 @@ impl Tail {
         }
     }
 
-    pub(super) fn clear(&mut self) {
+    /// Removes the records that are no longer needed once the record at `index` has been applied.
+    pub(super) fn evict_applied(&mut self, index: u64) {
+        self.purge_through(index.saturating_sub(APPLIED_RECORDS_KEPT));
+    }
+
+    fn clear(&mut self) {
         self.records.clear();
         self.bytes = 0;
     }
@@ -70,12 +76,11 @@ impl Tail {
             return None;
         }
         let mut taken = 0_usize;
-        let within = |bytes: usize| {
+        let mut within = |bytes: usize| {
             let first = taken == 0;
             taken = taken.saturating_add(bytes.max(1));
             first || taken <= max_bytes
         };
-        let mut within = within;
         let records = self
             .records
             .range(skip..)

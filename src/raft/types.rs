@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use openraft::{
         CommittedLeaderIdOf, EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
     },
 };
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::snapshot::SnapshotData;
@@ -118,7 +119,7 @@ impl LogEntry {
     /// An entry is appended at only one index, so the bytes can be cached.
     pub(super) fn record(&self, encode: impl FnOnce(internal::Entry) -> Bytes) -> Bytes {
         let encode = || {
-            let mut message = self.0.message.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut message = self.0.message.lock();
             encode(std::mem::take(&mut *message))
         };
         self.0.record.get_or_init(encode).clone()

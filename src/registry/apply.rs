@@ -1,7 +1,12 @@
 //! Applies log entries: first lease time and renewals, then lease expiry, then the commands.
 
-use super::{Applied, Entry, RemoveReason, State, applier::Applier, due::ExpiryHeap, requests::RequestIndex};
-use crate::model::LeaseTime;
+use std::sync::Arc;
+
+use super::{
+    Applied, Change, Command, CommandReply, Entry, Outcome, Rejection, RemoveReason, Request, State,
+    expiry_heap::ExpiryHeap, requests::RequestIndex,
+};
+use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision};
 
 /// The maximum number of instances that one entry removes because their leases are due. A lease without instances
 /// counts as one. At least one lease expires, however many instances it holds.
@@ -15,7 +20,7 @@ pub const REMOVALS_PER_ENTRY: u32 = 250;
 #[derive(Debug, Default)]
 pub struct Registry {
     state: State,
-    due: ExpiryHeap,
+    expiry_heap: ExpiryHeap,
     index: RequestIndex,
 }
 
@@ -29,9 +34,13 @@ impl Registry {
     /// Creates a registry that continues from a restored state.
     #[must_use]
     pub fn from_state(state: State) -> Self {
-        let due = ExpiryHeap::of(&state.leases);
+        let expiry_heap = ExpiryHeap::of(&state.leases);
         let index = RequestIndex::of(&state.requests);
-        Self { state, due, index }
+        Self {
+            state,
+            expiry_heap,
+            index,
+        }
     }
 
     /// Applies an entry. The result depends on nothing but the state and the entry.
@@ -50,15 +59,15 @@ impl Registry {
         state.requests.forget(&mut self.index, clock, limit);
         let mut applier = Applier {
             state,
-            due: &mut self.due,
+            expiry_heap: &mut self.expiry_heap,
             index: &mut self.index,
             wall_ms: entry.wall_ms,
-            changes: Vec::new(),
+            changes: Vec::with_capacity(entry.requests.len()),
         };
         applier.expire_leases();
-        let replies = entry.requests.iter().map(|request| applier.run_once(request)).collect();
+        let replies = entry.requests.iter().map(|request| applier.run(request)).collect();
         let changes = applier.changes;
-        self.due.trim(&self.state.leases);
+        self.expiry_heap.trim(&self.state.leases);
         Applied {
             renewals,
             replies,
@@ -75,22 +84,165 @@ impl Registry {
 
     /// Returns the earliest deadline of all leases.
     pub fn next_deadline(&mut self) -> Option<LeaseTime> {
-        self.due.earliest(&self.state.leases).map(|(deadline, _)| deadline)
+        self.expiry_heap
+            .earliest(&self.state.leases)
+            .map(|(deadline, _)| deadline)
     }
+}
+
+/// The state while one entry is applied, and the changes that the entry has made so far.
+///
+/// There is no rollback: a command must finish all checks that can reject it before it changes the state.
+#[derive(Debug)]
+pub(super) struct Applier<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) expiry_heap: &'a mut ExpiryHeap,
+    pub(super) index: &'a mut RequestIndex,
+    /// The leader's wall clock, in Unix milliseconds. For information only.
+    pub(super) wall_ms: u64,
+    pub(super) changes: Vec<Change>,
 }
 
 impl Applier<'_> {
     fn expire_leases(&mut self) {
-        let mut left = REMOVALS_PER_ENTRY;
-        while let Some((deadline, id)) = self.due.earliest(&self.state.leases) {
-            let removals = self.state.leases.row(id).map_or(0, |row| row.instances).max(1);
-            let is_first = left == REMOVALS_PER_ENTRY;
-            if deadline >= self.state.clock || (removals > left && !is_first) {
+        let mut budget = REMOVALS_PER_ENTRY;
+        while let Some((deadline, id)) = self.expiry_heap.earliest(&self.state.leases) {
+            let removals = self.state.leases.get(id).map_or(0, |lease| lease.instances).max(1);
+            let is_first = budget == REMOVALS_PER_ENTRY;
+            if deadline >= self.state.clock || (removals > budget && !is_first) {
                 return;
             }
-            self.end_lease(id, RemoveReason::Expired);
-            left = left.saturating_sub(removals);
+            self.remove_lease(id, RemoveReason::Expired);
+            budget = budget.saturating_sub(removals);
         }
+    }
+
+    /// Runs a request's command, unless an earlier attempt has already run it.
+    fn run(&mut self, request: &Request) -> CommandReply {
+        if let Some(reply) = self.reply_to_retry(request) {
+            return reply;
+        }
+        let result = match &request.command {
+            Command::Register(command) => self.register(command),
+            Command::BatchRegister(command) => self.batch_register(command),
+            Command::Update(command) => self.update(command),
+            Command::Deregister(command) => self.deregister(command),
+            Command::GrantLease { lease_id, ttl } => self.grant_lease(*lease_id, *ttl).map(Outcome::Granted),
+            Command::RevokeLease { lease_id } => Ok(self.revoke_lease(*lease_id)),
+            Command::SetFormat(format) => self.set_format(format),
+            Command::ChangeSettings(change) => self.change_settings(change),
+        };
+        let revision = self.state.revision;
+        let reply = CommandReply { revision, result };
+        self.remember(request, &reply);
+        reply
+    }
+
+    /// Returns the revision that a command creates if it changes something.
+    pub(super) fn next_revision(&self) -> Revision {
+        self.state.revision.next()
+    }
+
+    /// Inserts or replaces a record at its `mod_revision`, and removes the fence at its key. From then on, the record
+    /// itself rejects old incarnations.
+    pub(super) fn put(&mut self, instance: Instance) -> Arc<Instance> {
+        let instance = Arc::new(instance);
+        self.state.fences.remove(instance.key());
+        let before = self.state.put(&instance);
+        self.changes.push(Change {
+            revision: instance.mod_revision,
+            before,
+            after: Some(Arc::clone(&instance)),
+            reason: None,
+        });
+        instance
+    }
+
+    /// Removes a record, which must have been detached from its lease, and leaves a fence.
+    ///
+    /// After a deregistration, the fence rejects incarnations up to the record's or `deregistered_incarnation`, whichever is
+    /// greater. After a lease expires or is revoked, the fence rejects only incarnations below the record's, because
+    /// the owner may still be running and register again.
+    pub(super) fn remove(&mut self, revision: Revision, key: &InstanceKey, removal: Removal) {
+        let Some(before) = self.state.remove(key) else {
+            return;
+        };
+        let fence = match removal.deregistered_incarnation {
+            Some(incarnation) => Some(incarnation.max(before.spec.incarnation)).filter(|fence| fence.0 > 0),
+            None => before.spec.incarnation.0.checked_sub(1).map(Incarnation),
+        };
+        if let Some(incarnation) = fence {
+            let (clock, limit) = (self.state.clock, self.state.settings.max_fences);
+            self.state.fences.raise(key, incarnation, clock, limit);
+        }
+        self.changes.push(Change {
+            revision,
+            before: Some(before),
+            after: None,
+            reason: Some(removal.reason),
+        });
+    }
+
+    /// Removes a lease and its instances, in key order and in one revision. Returns the number of instances, or `None`
+    /// if the lease doesn't exist.
+    pub(super) fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
+        let keys = self.state.leases.remove(id)?;
+        let revision = self.next_revision();
+        self.state.revision = revision;
+        let removal = Removal {
+            reason,
+            deregistered_incarnation: None,
+        };
+        for key in keys.to_vec() {
+            self.remove(self.state.revision, &key, removal);
+        }
+        Some(keys.len())
+    }
+}
+
+/// The reason for a removal, and the incarnation to fence.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Removal {
+    pub(super) reason: RemoveReason,
+    /// The Deregister's incarnation (0 if unset), or `None` if the lease expired or was revoked.
+    pub(super) deregistered_incarnation: Option<Incarnation>,
+}
+
+impl State {
+    /// Rejects an incarnation that a later one has superseded. `record` is the current record at the key. Commands that
+    /// may omit the incarnation must call this only if they have one.
+    pub(super) fn check_fence(
+        &self,
+        record: Option<&Instance>,
+        key: &InstanceKey,
+        incarnation: Incarnation,
+    ) -> Result<(), Rejection> {
+        let fence = match record {
+            Some(record) => Some(record.spec.incarnation).filter(|current| incarnation < *current),
+            None => self.fences.at(key, self.clock).filter(|fence| incarnation <= *fence),
+        };
+        fence.map_or(Ok(()), |current| {
+            Err(Rejection::Fenced {
+                key: key.clone(),
+                current,
+            })
+        })
+    }
+}
+
+/// Rejects a command if the record's `mod_revision` differs from `expected`. A missing record counts as 0.
+pub(super) fn check_revision(
+    record: Option<&Instance>,
+    key: &InstanceKey,
+    expected: Option<Revision>,
+) -> Result<(), Rejection> {
+    let current = record.map_or(Revision(0), |record| record.mod_revision);
+    match expected {
+        Some(expected) if expected != current => Err(Rejection::RevisionMismatch {
+            key: key.clone(),
+            current,
+        }),
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -215,12 +367,12 @@ mod tests {
             lease_id: None,
             ttl: ttl(2),
         };
-        let (limit, left) = (REMOVALS_PER_ENTRY as usize, 100);
-        harness.apply(&[], vec![grant; limit + left]);
+        let (limit, budget) = (REMOVALS_PER_ENTRY as usize, 100);
+        harness.apply(&[], vec![grant; limit + budget]);
         assert!(harness.advance_to(3_000).is_empty());
-        assert_eq!(harness.registry.state().lease_count(), left);
+        assert_eq!(harness.registry.state().lease_count(), budget);
         // Each grant and each expiry creates a revision.
-        let changes = 2 * limit + left;
+        let changes = 2 * limit + budget;
         assert_eq!(harness.revision(), Revision(changes as u64));
     }
 

@@ -2,7 +2,7 @@
 
 use super::{
     Deregister, Outcome, Rejection, RemoveReason,
-    applier::{Applier, Removal, check_revision},
+    apply::{Applier, Removal, check_revision},
 };
 
 impl Applier<'_> {
@@ -28,7 +28,7 @@ impl Applier<'_> {
         }
         let removal = Removal {
             reason: RemoveReason::Deregistered,
-            ended_incarnation: Some(command.incarnation),
+            deregistered_incarnation: Some(command.incarnation),
         };
         self.remove(revision, key, removal);
         Ok(Outcome::Deregistered { existed: true })
@@ -40,8 +40,8 @@ impl Applier<'_> {
     /// Only raises an existing fence, so that deregistering an instance that never existed leaves nothing behind.
     fn fence_expired_instance(&mut self, command: &Deregister) {
         let clock = self.state.clock;
-        let standing = self.state.fences.at(&command.key, clock);
-        if standing.is_some_and(|refused| refused < command.incarnation) && command.lease_id.is_none() {
+        let existing = self.state.fences.at(&command.key, clock);
+        if existing.is_some_and(|fence| fence < command.incarnation) && command.lease_id.is_none() {
             let limit = self.state.settings.max_fences;
             self.state.fences.raise(&command.key, command.incarnation, clock, limit);
         }

@@ -48,7 +48,7 @@ impl Fences {
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = self
             .at(key, clock)
-            .map_or(incarnation, |standing| standing.max(incarnation));
+            .map_or(incarnation, |existing| existing.max(incarnation));
         let until = clock.after(FENCE_TTL);
         self.insert(key.clone(), Fence { incarnation, until });
         while u64::try_from(self.len()).is_ok_and(|len| len > limit) {
@@ -90,23 +90,6 @@ impl Fences {
     pub(super) fn iter(&self) -> impl Iterator<Item = (&InstanceKey, &Fence)> {
         self.by_key.iter()
     }
-
-    /// Returns an error unless both indexes contain the same fences.
-    pub(super) fn check(&self) -> Result<(), String> {
-        if self.by_key.len() != self.by_age.len() {
-            return Err(format!(
-                "there are {} fences by key, but {} by age",
-                self.by_key.len(),
-                self.by_age.len()
-            ));
-        }
-        for (key, fence) in &self.by_key {
-            if !self.by_age.contains(&(fence.until, key.clone())) {
-                return Err(format!("the fence at {key} is missing in the index by age"));
-            }
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]
@@ -133,7 +116,7 @@ mod tests {
         assert_eq!(fences.len(), 1);
         fences.drop_expired(LeaseTime(end.0 + 1));
         assert_eq!(fences.len(), 0);
-        assert_eq!(fences.check(), Ok(()));
+        assert_indexes_agree(&fences);
     }
 
     #[test]
@@ -145,7 +128,7 @@ mod tests {
         fences.raise(&key(1), Incarnation(9), LeaseTime(2), 10);
         assert_eq!(fences.at(&key(1), LeaseTime(2)), Some(Incarnation(9)));
         assert_eq!(fences.len(), 1);
-        assert_eq!(fences.check(), Ok(()));
+        assert_indexes_agree(&fences);
     }
 
     #[test]
@@ -156,7 +139,7 @@ mod tests {
         }
         let left: Vec<_> = fences.iter().map(|(key, _)| key.clone()).collect();
         assert_eq!(left, [key(2), key(3), key(4)]);
-        assert_eq!(fences.check(), Ok(()));
+        assert_indexes_agree(&fences);
     }
 
     #[test]
@@ -170,5 +153,10 @@ mod tests {
         assert_eq!(fences.len(), 500);
         fences.drop_expired(late);
         assert_eq!(fences.len(), 0);
+    }
+
+    fn assert_indexes_agree(fences: &Fences) {
+        let expected = fences.iter().map(|(key, fence)| (fence.until, key.clone()));
+        assert_eq!(fences.by_age, expected.collect());
     }
 }

@@ -10,6 +10,7 @@ use crate::model::{
     Hold, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Metadata, Namespace, Port,
     Revision, ServiceName, Status, Tags, Ttl, limits::WEIGHT_DEFAULT,
 };
+use crate::registry::invariants::assert_invariants;
 
 /// Parses `service/id`, in the default namespace, or `namespace/service/id`.
 pub(super) fn key(text: &str) -> InstanceKey {
@@ -41,8 +42,8 @@ pub(super) fn spec(text: &str) -> InstanceSpec {
         region: Default::default(),
         zone: "a".into(),
         version: "1".into(),
-        tags: Tags::new(),
-        metadata: Metadata::new(),
+        tags: Tags::default(),
+        metadata: Metadata::default(),
         status: Status::Up,
         incarnation: Incarnation(0),
     }
@@ -118,7 +119,7 @@ impl RegistryHarness {
             renewals: renewals.to_vec(),
             requests,
         });
-        assert_eq!(self.registry.state().check_invariants(), Ok(()));
+        assert_invariants(self.registry.state());
         self.changes.clone_from(&applied.changes);
         applied
     }

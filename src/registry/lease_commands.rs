@@ -2,29 +2,26 @@
 
 use std::sync::Arc;
 
-use super::{
-    FieldProblem, Outcome, Rejection, RemoveReason, applier::Applier, holdings::Holding, register::exceeds,
-    snapshot::is_valid_caller_chosen,
-};
+use super::{FieldProblem, Outcome, Rejection, RemoveReason, apply::Applier, leases::LeaseKeys, register::exceeds};
 use crate::model::{LeaseId, LeaseInfo, Ttl};
 
 impl Applier<'_> {
     /// Creates a shared lease, or renews the existing one with this id if it has the same TTL.
     pub(super) fn grant_lease(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {
         if let Some(lease_id) = lease_id {
-            if !is_valid_caller_chosen(lease_id) {
+            if !lease_id.is_caller_chosen() {
                 return Err(Rejection::InvalidField {
                     path: "lease_id".into(),
                     problem: FieldProblem::LeaseIdReserved,
                 });
             }
-            if let Some(row) = self.state.leases.row(lease_id) {
-                if row.ttl != ttl {
-                    let ttl = row.ttl;
+            if let Some(lease) = self.state.leases.get(lease_id) {
+                if lease.ttl != ttl {
+                    let ttl = lease.ttl;
                     return Err(Rejection::LeaseExists { lease_id, ttl });
                 }
-                let instances = row.instances;
-                self.renew_with(lease_id, ttl);
+                let instances = lease.instances;
+                self.renew_with_ttl(lease_id, ttl);
                 return Ok(granted(lease_id, ttl, instances));
             }
         }
@@ -34,13 +31,13 @@ impl Applier<'_> {
         }
         self.state.revision = self.next_revision();
         let lease_id = lease_id.unwrap_or_else(|| self.state.leases.take_next_id());
-        self.insert_lease(lease_id, Holding::Shared(Arc::default()), ttl);
+        self.insert_lease(lease_id, LeaseKeys::Shared(Arc::default()), ttl);
         Ok(granted(lease_id, ttl, 0))
     }
 
     /// Revokes a lease and removes its instances. It isn't an error if the lease doesn't exist.
     pub(super) fn revoke_lease(&mut self, lease_id: LeaseId) -> Outcome {
-        let removed = self.end_lease(lease_id, RemoveReason::Revoked);
+        let removed = self.remove_lease(lease_id, RemoveReason::Revoked);
         Outcome::Revoked {
             existed: removed.is_some(),
             removed: removed.unwrap_or(0),
@@ -48,16 +45,16 @@ impl Applier<'_> {
     }
 
     /// Adds a new lease, which expires one TTL from now unless it is renewed.
-    pub(super) fn insert_lease(&mut self, id: LeaseId, holding: Holding, ttl: Ttl) {
+    pub(super) fn insert_lease(&mut self, id: LeaseId, keys: LeaseKeys, ttl: Ttl) {
         let deadline = self.state.clock.after(ttl.as_duration());
-        self.state.leases.insert(id, holding, ttl, deadline);
-        self.due.push(deadline, id);
+        self.state.leases.insert(id, keys, ttl, deadline);
+        self.expiry_heap.push(deadline, id);
     }
 
     /// Renews a lease, and changes its TTL if it differs.
-    pub(super) fn renew_with(&mut self, id: LeaseId, ttl: Ttl) {
-        if let Some(earlier) = self.state.leases.renew_with(id, ttl, self.state.clock) {
-            self.due.push(earlier, id);
+    pub(super) fn renew_with_ttl(&mut self, id: LeaseId, ttl: Ttl) {
+        if let Some(earlier) = self.state.leases.renew_with_ttl(id, ttl, self.state.clock) {
+            self.expiry_heap.push(earlier, id);
         }
     }
 }
@@ -122,11 +119,11 @@ mod tests {
     fn grant_with_another_ttl_is_rejected() {
         let mut harness = RegistryHarness::default();
         grant(&mut harness, MINE, 5).unwrap();
-        let refused = Rejection::LeaseExists {
+        let fence = Rejection::LeaseExists {
             lease_id: MINE,
             ttl: ttl(5),
         };
-        assert_eq!(grant(&mut harness, MINE, 6), Err(refused));
+        assert_eq!(grant(&mut harness, MINE, 6), Err(fence));
     }
 
     #[test]
@@ -134,8 +131,8 @@ mod tests {
         let mut harness = RegistryHarness::default();
         harness.register(spec("api/a"), own(5)).unwrap();
         for id in [0, 1, 2, LeaseId::FIRST_CALLER_CHOSEN.0 - 1, 1 << 63, u64::MAX] {
-            let refused = grant(&mut harness, LeaseId(id), 5);
-            assert!(matches!(refused, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
+            let fence = grant(&mut harness, LeaseId(id), 5);
+            assert!(matches!(fence, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
         }
     }
 

@@ -5,19 +5,54 @@
 
 use std::sync::Arc;
 
-use super::{
-    RenewalOutcome,
-    deadlines::{Deadlines, Row},
-    holdings::{Holding, Holdings},
-};
+use imbl::OrdSet;
+
+use super::{RenewalOutcome, lease_map::LeaseMap};
 use crate::model::{InstanceKey, LeaseId, LeaseTime, Ttl};
 
+/// The part of a lease that a renewal reads and writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Lease {
+    /// The last instant at which the lease is certainly alive.
+    pub(super) deadline: LeaseTime,
+    pub(super) ttl: Ttl,
+    /// The number of instances that are attached to the lease.
+    pub(super) instances: u32,
+}
+
+/// The keys of the instances that are attached to a lease.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum LeaseKeys {
+    Own(InstanceKey),
+    Shared(Arc<OrdSet<InstanceKey>>),
+}
+
+impl LeaseKeys {
+    pub(super) fn len(&self) -> u32 {
+        match self {
+            Self::Own(_) => 1,
+            Self::Shared(keys) => u32::try_from(keys.len()).unwrap_or(u32::MAX),
+        }
+    }
+
+    /// Returns the keys in ascending order.
+    pub(super) fn to_vec(&self) -> Vec<InstanceKey> {
+        match self {
+            Self::Own(key) => vec![key.clone()],
+            Self::Shared(keys) => keys.iter().cloned().collect(),
+        }
+    }
+}
+
 /// All leases, and the next id in sequence.
+///
+/// The keys are in a separate map, so that renewals, by far the most frequent writes, don't copy them. The page sizes
+/// fill allocations of 256 and 1,024 bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Leases {
     next_id: LeaseId,
-    holdings: Holdings,
-    deadlines: Deadlines,
+    keys: LeaseMap<LeaseKeys, 15>,
+    deadlines: LeaseMap<Lease, 63>,
 }
 
 impl Default for Leases {
@@ -31,8 +66,8 @@ impl Leases {
     pub(super) fn with_next_id(next_id: LeaseId) -> Self {
         Self {
             next_id,
-            holdings: Holdings::default(),
-            deadlines: Deadlines::default(),
+            keys: LeaseMap::new(),
+            deadlines: LeaseMap::new(),
         }
     }
 
@@ -42,28 +77,28 @@ impl Leases {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.holdings.len()
+        self.keys.len()
     }
 
-    /// Returns the instances that a lease holds, if the lease exists.
-    pub(super) fn holding(&self, id: LeaseId) -> Option<&Holding> {
-        self.holdings.get(id)
+    /// Returns the keys of a lease's instances, if the lease exists.
+    pub(super) fn keys(&self, id: LeaseId) -> Option<&LeaseKeys> {
+        self.keys.get(id)
     }
 
-    /// Returns the row of a lease in the deadline table, if the lease exists.
-    pub(super) fn row(&self, id: LeaseId) -> Option<&Row> {
-        self.deadlines.row(id)
+    /// Returns a lease, if it exists.
+    pub(super) fn get(&self, id: LeaseId) -> Option<&Lease> {
+        self.deadlines.get(id)
     }
 
     /// Returns the leases that come after `after`, in the order of their ids.
-    pub(super) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &Holding, &Row)> {
-        let from = self.holdings.after(after);
-        from.filter_map(|(id, holding)| Some((id, holding, self.deadlines.row(id)?)))
+    pub(super) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &LeaseKeys, &Lease)> {
+        let leases = self.keys.after(after).zip(self.deadlines.after(after));
+        leases.map(|((id, keys), (_, lease))| (id, keys, lease))
     }
 
     /// Returns the deadlines of all leases, in the order of their ids.
     pub(super) fn deadlines(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
-        self.deadlines.iter().map(|(id, row)| (id, row.deadline))
+        self.deadlines.after(None).map(|(id, lease)| (id, lease.deadline))
     }
 
     /// Assigns the next id in sequence.
@@ -74,12 +109,12 @@ impl Leases {
     }
 
     /// Adds a new lease, whose id must be unused.
-    pub(super) fn insert(&mut self, id: LeaseId, holding: Holding, ttl: Ttl, deadline: LeaseTime) {
-        let instances = holding.len();
-        self.holdings.insert(id, holding);
+    pub(super) fn insert(&mut self, id: LeaseId, keys: LeaseKeys, ttl: Ttl, deadline: LeaseTime) {
+        let instances = keys.len();
+        self.keys.insert(id, keys);
         self.deadlines.insert(
             id,
-            Row {
+            Lease {
                 deadline,
                 ttl,
                 instances,
@@ -87,30 +122,39 @@ impl Leases {
         );
     }
 
-    /// Removes a lease, and returns the instances that it held.
-    pub(super) fn remove(&mut self, id: LeaseId) -> Option<Holding> {
+    /// Removes a lease, and returns the keys of its instances.
+    pub(super) fn remove(&mut self, id: LeaseId) -> Option<LeaseKeys> {
         self.deadlines.remove(id);
-        self.holdings.remove(id)
+        self.keys.remove(id)
     }
 
     /// Renews leases, and returns a result for each id.
     pub(super) fn renew(&mut self, ids: &[LeaseId], clock: LeaseTime) -> Vec<RenewalOutcome> {
-        self.deadlines.renew(ids, clock)
+        self.deadlines.update_each(ids, |lease| {
+            let Some(lease) = lease else {
+                return RenewalOutcome::NotFound;
+            };
+            lease.deadline = clock.after(lease.ttl.as_duration());
+            RenewalOutcome::Renewed {
+                ttl: lease.ttl,
+                instances: lease.instances,
+            }
+        })
     }
 
     /// Renews a lease, and changes its TTL if it differs. Returns the new deadline if it is earlier than the old one,
     /// which only happens with a shorter TTL.
-    pub(super) fn renew_with(&mut self, id: LeaseId, ttl: Ttl, clock: LeaseTime) -> Option<LeaseTime> {
-        let row = self.deadlines.row_mut(id)?;
-        let before = row.deadline;
-        row.ttl = ttl;
-        row.deadline = clock.after(ttl.as_duration());
-        (row.deadline < before).then_some(row.deadline)
+    pub(super) fn renew_with_ttl(&mut self, id: LeaseId, ttl: Ttl, clock: LeaseTime) -> Option<LeaseTime> {
+        let lease = self.deadlines.get_mut(id)?;
+        let before = lease.deadline;
+        lease.ttl = ttl;
+        lease.deadline = clock.after(ttl.as_duration());
+        (lease.deadline < before).then_some(lease.deadline)
     }
 
     /// Adds an instance to a shared lease.
     pub(super) fn attach(&mut self, id: LeaseId, key: InstanceKey) {
-        if let Some(Holding::Shared(keys)) = self.holdings.get_mut(id) {
+        if let Some(LeaseKeys::Shared(keys)) = self.keys.get_mut(id) {
             Arc::make_mut(keys).insert(key);
             self.recount(id);
         }
@@ -118,42 +162,23 @@ impl Leases {
 
     /// Removes an instance from a lease. An own lease is removed with its instance.
     pub(super) fn detach(&mut self, id: LeaseId, key: &InstanceKey) {
-        match self.holdings.get_mut(id) {
-            Some(Holding::Own(own)) if own == key => {
+        match self.keys.get_mut(id) {
+            Some(LeaseKeys::Own(own)) if own == key => {
                 self.remove(id);
             }
-            Some(Holding::Shared(keys)) => {
+            Some(LeaseKeys::Shared(keys)) => {
                 Arc::make_mut(keys).remove(key);
                 self.recount(id);
             }
-            Some(Holding::Own(_)) | None => {}
+            Some(LeaseKeys::Own(_)) | None => {}
         }
     }
 
     fn recount(&mut self, id: LeaseId) {
-        let instances = self.holdings.get(id).map_or(0, Holding::len);
-        if let Some(row) = self.deadlines.row_mut(id) {
-            row.instances = instances;
+        let instances = self.keys.get(id).map_or(0, LeaseKeys::len);
+        if let Some(lease) = self.deadlines.get_mut(id) {
+            lease.instances = instances;
         }
-    }
-
-    /// Checks that `holdings` and `deadlines` have the same leases and instance counts.
-    pub(super) fn check(&self) -> Result<(), String> {
-        let mut rows = self.deadlines.iter();
-        for (id, holding) in self.holdings.after(None) {
-            match rows.next() {
-                Some((row_id, row)) if row_id == id && row.instances == holding.len() => {}
-                other => return Err(format!("lease {id} holds {}, but its row is {other:?}", holding.len())),
-            }
-            if id >= self.next_id && id < LeaseId::FIRST_CALLER_CHOSEN {
-                return Err(format!(
-                    "lease {id} was never assigned: the next id is {}",
-                    self.next_id
-                ));
-            }
-        }
-        rows.next()
-            .map_or(Ok(()), |(id, _)| Err(format!("row {id} belongs to no lease")))
     }
 }
 
@@ -178,40 +203,38 @@ mod tests {
     fn own_lease_ends_with_its_instance() {
         let mut leases = Leases::default();
         let id = leases.take_next_id();
-        leases.insert(id, Holding::Own(key("a")), ttl(1_000), LeaseTime(9));
+        leases.insert(id, LeaseKeys::Own(key("a")), ttl(1_000), LeaseTime(9));
         leases.detach(id, &key("b"));
         assert_eq!(leases.len(), 1, "the lease never held b");
         leases.detach(id, &key("a"));
         assert_eq!(leases.len(), 0);
-        assert_eq!(leases.row(id), None);
-        assert_eq!(leases.check(), Ok(()));
+        assert_eq!(leases.get(id), None);
     }
 
     #[test]
     fn shared_lease_survives_without_instances() {
         let mut leases = Leases::default();
         let id = leases.take_next_id();
-        leases.insert(id, Holding::Shared(Arc::default()), ttl(1_000), LeaseTime(9));
+        leases.insert(id, LeaseKeys::Shared(Arc::default()), ttl(1_000), LeaseTime(9));
         leases.attach(id, key("b"));
         leases.attach(id, key("a"));
         leases.attach(id, key("a"));
-        assert_eq!(leases.holding(id).map(Holding::keys), Some(vec![key("a"), key("b")]));
-        assert_eq!(leases.row(id).map(|row| row.instances), Some(2));
+        assert_eq!(leases.keys(id).map(LeaseKeys::to_vec), Some(vec![key("a"), key("b")]));
+        assert_eq!(leases.get(id).map(|lease| lease.instances), Some(2));
         leases.detach(id, &key("a"));
         leases.detach(id, &key("b"));
-        assert_eq!(leases.row(id).map(|row| row.instances), Some(0));
-        assert_eq!(leases.check(), Ok(()));
+        assert_eq!(leases.get(id).map(|lease| lease.instances), Some(0));
     }
 
     #[test]
     fn shorter_ttl_returns_the_earlier_deadline() {
         let mut leases = Leases::default();
         let id = leases.take_next_id();
-        leases.insert(id, Holding::Own(key("a")), ttl(5_000), LeaseTime(5_000_000_000));
-        assert_eq!(leases.renew_with(id, ttl(5_000), LeaseTime(1)), None);
-        let earlier = leases.renew_with(id, ttl(1_000), LeaseTime(2));
+        leases.insert(id, LeaseKeys::Own(key("a")), ttl(5_000), LeaseTime(5_000_000_000));
+        assert_eq!(leases.renew_with_ttl(id, ttl(5_000), LeaseTime(1)), None);
+        let earlier = leases.renew_with_ttl(id, ttl(1_000), LeaseTime(2));
         assert_eq!(earlier, Some(LeaseTime(1_000_000_002)));
-        assert_eq!(leases.renew_with(LeaseId(77), ttl(1_000), LeaseTime(2)), None);
+        assert_eq!(leases.renew_with_ttl(LeaseId(77), ttl(1_000), LeaseTime(2)), None);
     }
 
     #[test]

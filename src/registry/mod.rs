@@ -12,26 +12,25 @@
 //! - Each command that changes something creates one revision. A command that changes nothing creates no revision and
 //!   no change.
 //! - Expiring or revoking a lease removes all of its instances in one revision, in the order of their keys.
-//! - Each instance's lease exists, and an own lease holds exactly one instance ([`State::check_invariants`]).
+//! - Each instance's lease exists, and an own lease holds exactly one instance.
 //!
 //! This module does no I/O, never waits, writes no logs, and depends on neither Raft, gRPC nor the encoding of records.
 //! Callers fill in the defaults of requests that specify no lease or no id, and parsing has already validated the
 //! individual fields.
 
-mod applier;
 mod apply;
 mod command;
-mod deadlines;
 mod deregister;
-mod due;
+mod expiry_heap;
 mod fences;
 #[cfg(test)]
 mod fixture;
-mod holdings;
-mod invariants;
+#[cfg(test)]
+#[path = "../../tests/registry/support/invariants.rs"]
+pub(crate) mod invariants;
 mod lease_commands;
+mod lease_map;
 mod leases;
-mod outcome;
 mod query;
 mod register;
 mod rejection;
@@ -44,8 +43,7 @@ mod summary;
 mod update;
 
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
-pub use command::{BatchRegister, Command, Deregister, Entry, Register, Request, Update};
-pub use outcome::{Applied, Change, CommandReply, Outcome, RegisterEffect, RemoveReason, RenewalOutcome};
+pub use command::*;
 pub use rejection::{FieldProblem, Rejection};
 pub use requests::{FirstOutcome, RememberedRequest};
 pub use settings::{Format, Settings, SettingsChange};

@@ -10,7 +10,7 @@ use std::{
 use imbl::ordmap::DiffItem;
 
 use super::{
-    Change, NamespaceSummary, ServiceSummary, State, deadlines::Row, holdings::Holding, sort_key::SortKey,
+    Change, NamespaceSummary, ServiceSummary, State, leases::Lease, leases::LeaseKeys, sort_key::SortKey,
     summary::ServiceCounts,
 };
 use crate::model::{Instance, InstanceKey, LeaseId, LeaseInfo, Namespace, Revision, Scope, Selector, ServiceName};
@@ -26,22 +26,22 @@ impl State {
         after: Option<&InstanceKey>,
     ) -> Box<dyn Iterator<Item = &'a Arc<Instance>> + Send + 'a> {
         let after = after.cloned();
-        let covered: Instances<'a> = if let Some(namespace) = &selector.namespace {
-            self.covered(namespace, &selector.scope, after)
+        let in_scope: Instances<'a> = if let Some(namespace) = &selector.namespace {
+            self.in_scope(namespace, &selector.scope, after)
         } else {
             let from = after.as_ref().map(|key| &key.namespace);
             let namespaces = self.summaries.namespace_names(from);
-            Box::new(namespaces.flat_map(move |namespace| self.covered(namespace, &selector.scope, after.clone())))
+            Box::new(namespaces.flat_map(move |namespace| self.in_scope(namespace, &selector.scope, after.clone())))
         };
-        Box::new(covered.filter(|instance| selector.selects(instance)))
+        Box::new(in_scope.filter(|instance| selector.selects(instance)))
     }
 
     /// Returns the records of one namespace and scope that come after `after`.
-    fn covered<'a>(&'a self, namespace: &'a Namespace, scope: &'a Scope, after: Option<InstanceKey>) -> Instances<'a> {
+    fn in_scope<'a>(&'a self, namespace: &'a Namespace, scope: &'a Scope, after: Option<InstanceKey>) -> Instances<'a> {
         match scope {
             Scope::Services(names) => Box::new(names.iter().flat_map(move |name| {
-                let walk = self.walk((namespace.as_str(), name.as_str(), ""), after.as_ref());
-                walk.take_while(move |(key, _)| key.service == *name && key.namespace == *namespace)
+                let scan = self.scan((namespace.as_str(), name.as_str(), ""), after.as_ref());
+                scan.take_while(move |(key, _)| key.service == *name && key.namespace == *namespace)
                     .map(|(_, instance)| instance)
             })),
             Scope::Prefix(prefix) => self.with_service_prefix(namespace, prefix, after.as_ref()),
@@ -55,15 +55,15 @@ impl State {
         prefix: &'a str,
         after: Option<&InstanceKey>,
     ) -> Instances<'a> {
-        let walk = self.walk((namespace.as_str(), prefix, ""), after);
+        let scan = self.scan((namespace.as_str(), prefix, ""), after);
         Box::new(
-            walk.take_while(move |(key, _)| key.service.as_str().starts_with(prefix) && key.namespace == *namespace)
+            scan.take_while(move |(key, _)| key.service.as_str().starts_with(prefix) && key.namespace == *namespace)
                 .map(|(_, instance)| instance),
         )
     }
 
     /// Returns the records with keys at least `from` and greater than `after`, in key order.
-    fn walk<'a>(
+    fn scan<'a>(
         &'a self,
         from: (&str, &str, &str),
         after: Option<&InstanceKey>,
@@ -94,7 +94,7 @@ impl State {
     /// Returns the greatest `mod_revision` of a service's instances.
     fn newest(&self, namespace: &Namespace, service: &ServiceName, counts: &ServiceCounts) -> Revision {
         counts.newest().unwrap_or_else(|| {
-            self.walk((namespace.as_str(), service.as_str(), ""), None)
+            self.scan((namespace.as_str(), service.as_str(), ""), None)
                 .take_while(|(key, _)| key.service == *service && key.namespace == *namespace)
                 .map(|(_, instance)| instance.mod_revision)
                 .max()
@@ -114,24 +114,24 @@ impl State {
     /// Returns a lease, if it exists.
     #[must_use]
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
-        let holding = self.leases.holding(id)?;
-        Some(self.lease_info(id, holding, self.leases.row(id)?))
+        let keys = self.leases.keys(id)?;
+        Some(self.lease_info(id, keys, self.leases.get(id)?))
     }
 
     /// Returns the leases that come after `after`, in the order of their ids.
     #[must_use]
     pub fn leases<'a>(&'a self, after: Option<LeaseId>) -> Box<dyn Iterator<Item = LeaseInfo> + Send + 'a> {
         let leases = self.leases.after(after);
-        Box::new(leases.map(|(id, holding, row)| self.lease_info(id, holding, row)))
+        Box::new(leases.map(|(id, keys, lease)| self.lease_info(id, keys, lease)))
     }
 
-    fn lease_info(&self, lease_id: LeaseId, holding: &Holding, row: &Row) -> LeaseInfo {
+    fn lease_info(&self, lease_id: LeaseId, keys: &LeaseKeys, lease: &Lease) -> LeaseInfo {
         LeaseInfo {
             lease_id,
-            ttl: row.ttl,
-            remaining: row.deadline.since(self.clock),
-            instances: row.instances,
-            own: matches!(holding, Holding::Own(_)),
+            ttl: lease.ttl,
+            remaining: lease.deadline.since(self.clock),
+            instances: lease.instances,
+            own: matches!(keys, LeaseKeys::Own(_)),
         }
     }
 
@@ -142,13 +142,13 @@ impl State {
         id: LeaseId,
         after: Option<&InstanceKey>,
     ) -> Box<dyn Iterator<Item = &'a InstanceKey> + Send + 'a> {
-        match self.leases.holding(id) {
+        match self.leases.keys(id) {
             None => Box::new(iter::empty()),
-            Some(Holding::Own(key)) => {
+            Some(LeaseKeys::Own(key)) => {
                 let is_after = after.is_none_or(|after| key > after);
                 Box::new(iter::once(key).filter(move |_| is_after))
             }
-            Some(Holding::Shared(keys)) => {
+            Some(LeaseKeys::Shared(keys)) => {
                 let lower = after.map_or(Unbounded, Excluded);
                 Box::new(keys.range::<_, InstanceKey>((lower, Unbounded)))
             }

@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use super::{
     BatchRegister, FieldProblem, Outcome, Register, RegisterEffect, Rejection, State,
-    applier::{Applier, check_revision},
-    holdings::Holding,
+    apply::{Applier, check_revision},
+    leases::LeaseKeys,
 };
 use crate::model::{Hold, Instance, InstanceKey, InstanceSpec, LeaseId, Revision, Ttl};
 
 /// The validated form of a [`Hold`]: the lease, if any, that will hold an instance.
 #[derive(Clone, Copy, Debug)]
-enum ResolvedHold {
+enum TargetLease {
     /// The own lease that the instance already has, whose TTL may change.
-    KeptOwn { lease_id: LeaseId, ttl: Ttl },
+    ExistingOwn { lease_id: LeaseId, ttl: Ttl },
     /// A new own lease.
     NewOwn { ttl: Ttl },
     /// An existing shared lease.
@@ -33,10 +33,10 @@ impl Applier<'_> {
         let before = self.state.instance(&key).cloned();
         self.state.check_fence(before.as_deref(), &key, spec.incarnation)?;
         check_revision(before.as_deref(), &key, command.expected_mod_revision)?;
-        let holder = self.state.resolve_hold(before.as_deref(), spec, command.hold)?;
-        self.state.check_capacity(&[before.as_deref()], holder)?;
+        let target = self.state.target_lease(before.as_deref(), spec, command.hold)?;
+        self.state.check_capacity(&[before.as_deref()], target)?;
         let revision = self.next_revision();
-        let (instance, effect) = self.upsert(revision, spec, key, before.as_ref(), holder);
+        let (instance, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
         if effect != RegisterEffect::Unchanged {
             self.state.revision = revision;
         }
@@ -45,7 +45,7 @@ impl Applier<'_> {
 
     /// Registers many instances in one revision, or none of them.
     pub(super) fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
-        let holder = match command.hold {
+        let target = match command.hold {
             Hold::Own { .. } => {
                 return Err(Rejection::InvalidField {
                     path: "hold".into(),
@@ -53,26 +53,29 @@ impl Applier<'_> {
                 });
             }
             Hold::Shared { lease_id } => self.state.shared(lease_id)?,
-            Hold::Permanent => ResolvedHold::Permanent,
+            Hold::Permanent => TargetLease::Permanent,
         };
-        let in_order = in_key_order(&command.instances)?;
-        let keys = self.state.intern_keys(&in_order);
+        let sorted = sort_by_key(&command.instances)?;
+        let keys = self.state.intern_keys(&sorted);
         let before: Vec<_> = keys.iter().map(|key| self.state.instance(key).cloned()).collect();
-        for spec in &command.instances {
-            let record = self.state.instance(&spec.key);
-            self.state
-                .check_fence(record.map(Arc::as_ref), &spec.key, spec.incarnation)?;
+        // Report the first fenced instance in the order of the request.
+        let rejections = sorted.iter().zip(&before).filter_map(|((spec, index), record)| {
+            let result = self.state.check_fence(record.as_deref(), &spec.key, spec.incarnation);
+            Some((index, result.err()?))
+        });
+        if let Some((_, rejection)) = rejections.min_by_key(|(index, _)| *index) {
+            return Err(rejection);
         }
         let records: Vec<_> = before.iter().map(Option::as_deref).collect();
-        self.state.check_capacity(&records, holder)?;
-        if let ResolvedHold::Shared { lease_id, ttl } = holder {
+        self.state.check_capacity(&records, target)?;
+        if let TargetLease::Shared { lease_id, ttl } = target {
             // The loop below renews the lease, too, but not for an empty batch.
-            self.renew_with(lease_id, ttl);
+            self.renew_with_ttl(lease_id, ttl);
         }
         let revision = self.next_revision();
         let mut changed = false;
-        for ((spec, key), before) in in_order.into_iter().zip(keys).zip(&before) {
-            let (_, effect) = self.upsert(revision, spec, key, before.as_ref(), holder);
+        for (((spec, _), key), before) in sorted.into_iter().zip(keys).zip(&before) {
+            let (_, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
             changed |= effect != RegisterEffect::Unchanged;
         }
         if changed {
@@ -89,10 +92,10 @@ impl Applier<'_> {
         spec: &InstanceSpec,
         key: InstanceKey,
         before: Option<&Arc<Instance>>,
-        holder: ResolvedHold,
+        target: TargetLease,
     ) -> (Arc<Instance>, RegisterEffect) {
         let key = before.map_or(key, |before| before.key().clone());
-        let lease = self.apply_hold(&key, before.map(Arc::as_ref), holder);
+        let lease = self.move_to_lease(&key, before.map(Arc::as_ref), target);
         let effect = match before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|(id, _)| id) => RegisterEffect::TookOver,
@@ -116,52 +119,52 @@ impl Applier<'_> {
     }
 
     /// Moves an instance from its current lease to its new one, and renews the new one.
-    fn apply_hold(
+    fn move_to_lease(
         &mut self,
         key: &InstanceKey,
         before: Option<&Instance>,
-        holder: ResolvedHold,
+        target: TargetLease,
     ) -> Option<(LeaseId, Ttl)> {
-        let held_by = before.and_then(Instance::lease_id);
-        let stays_with = match holder {
-            ResolvedHold::KeptOwn { lease_id, .. } | ResolvedHold::Shared { lease_id, .. } => Some(lease_id),
-            ResolvedHold::NewOwn { .. } | ResolvedHold::Permanent => None,
+        let old_lease = before.and_then(Instance::lease_id);
+        let new_lease = match target {
+            TargetLease::ExistingOwn { lease_id, .. } | TargetLease::Shared { lease_id, .. } => Some(lease_id),
+            TargetLease::NewOwn { .. } | TargetLease::Permanent => None,
         };
-        if let Some(lease_id) = held_by.filter(|_| held_by != stays_with) {
+        if let Some(lease_id) = old_lease.filter(|_| old_lease != new_lease) {
             self.state.leases.detach(lease_id, key);
         }
-        match holder {
-            ResolvedHold::KeptOwn { lease_id, ttl } => {
-                self.renew_with(lease_id, ttl);
+        match target {
+            TargetLease::ExistingOwn { lease_id, ttl } => {
+                self.renew_with_ttl(lease_id, ttl);
                 Some((lease_id, ttl))
             }
-            ResolvedHold::NewOwn { ttl } => {
+            TargetLease::NewOwn { ttl } => {
                 let lease_id = self.state.leases.take_next_id();
-                self.insert_lease(lease_id, Holding::Own(key.clone()), ttl);
+                self.insert_lease(lease_id, LeaseKeys::Own(key.clone()), ttl);
                 Some((lease_id, ttl))
             }
-            ResolvedHold::Shared { lease_id, ttl } => {
-                if held_by != Some(lease_id) {
+            TargetLease::Shared { lease_id, ttl } => {
+                if old_lease != Some(lease_id) {
                     self.state.leases.attach(lease_id, key.clone());
                 }
-                self.renew_with(lease_id, ttl);
+                self.renew_with_ttl(lease_id, ttl);
                 Some((lease_id, ttl))
             }
-            ResolvedHold::Permanent => None,
+            TargetLease::Permanent => None,
         }
     }
 }
 
 impl State {
     /// Returns the interned keys of records, which must be in key order.
-    fn intern_keys(&self, in_order: &[&InstanceSpec]) -> Vec<InstanceKey> {
-        let mut keys: Vec<InstanceKey> = Vec::with_capacity(in_order.len());
-        for spec in in_order {
+    fn intern_keys(&self, sorted: &[(&InstanceSpec, usize)]) -> Vec<InstanceKey> {
+        let mut keys: Vec<InstanceKey> = Vec::with_capacity(sorted.len());
+        for (spec, _) in sorted {
             let (namespace, service) = (&spec.key.namespace, &spec.key.service);
-            let neighbour = keys
+            let same_service = keys
                 .last()
                 .filter(|last| last.service == *service && last.namespace == *namespace);
-            keys.push(match neighbour {
+            keys.push(match same_service {
                 Some(last) => InstanceKey::new(last.namespace.clone(), last.service.clone(), spec.key.id.clone()),
                 None => self.summaries.intern(&spec.key),
             });
@@ -170,22 +173,22 @@ impl State {
     }
 
     /// Determines the lease that will hold an instance, or rejects the request.
-    fn resolve_hold(
+    fn target_lease(
         &self,
         before: Option<&Instance>,
         spec: &InstanceSpec,
         hold: Hold,
-    ) -> Result<ResolvedHold, Rejection> {
+    ) -> Result<TargetLease, Rejection> {
         match hold {
-            Hold::Permanent => Ok(ResolvedHold::Permanent),
+            Hold::Permanent => Ok(TargetLease::Permanent),
             Hold::Shared { lease_id } => self.shared(lease_id),
             Hold::Own { ttl } => {
                 let own = before.and_then(|before| {
-                    let same_life = before.spec.incarnation == spec.incarnation;
-                    before.lease_id().filter(|id| same_life && self.is_own(*id))
+                    let same_incarnation = before.spec.incarnation == spec.incarnation;
+                    before.lease_id().filter(|id| same_incarnation && self.is_own(*id))
                 });
                 Ok(
-                    own.map_or(ResolvedHold::NewOwn { ttl }, |lease_id| ResolvedHold::KeptOwn {
+                    own.map_or(TargetLease::NewOwn { ttl }, |lease_id| TargetLease::ExistingOwn {
                         lease_id,
                         ttl,
                     }),
@@ -194,48 +197,51 @@ impl State {
         }
     }
 
-    fn shared(&self, lease_id: LeaseId) -> Result<ResolvedHold, Rejection> {
-        let row = self.leases.row(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?;
+    fn shared(&self, lease_id: LeaseId) -> Result<TargetLease, Rejection> {
+        let lease = self.leases.get(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?;
         if self.is_own(lease_id) {
             return Err(Rejection::InvalidField {
                 path: "lease_id".into(),
                 problem: FieldProblem::LeaseNotShared(lease_id),
             });
         }
-        Ok(ResolvedHold::Shared { lease_id, ttl: row.ttl })
+        Ok(TargetLease::Shared {
+            lease_id,
+            ttl: lease.ttl,
+        })
     }
 
     fn is_own(&self, lease_id: LeaseId) -> bool {
-        matches!(self.leases.holding(lease_id), Some(Holding::Own(_)))
+        matches!(self.leases.keys(lease_id), Some(LeaseKeys::Own(_)))
     }
 
-    /// Checks the limits for registering instances under `holder`. `records` has the current record of each distinct
+    /// Checks the limits for registering instances under `target`. `records` has the current record of each distinct
     /// key.
-    fn check_capacity(&self, records: &[Option<&Instance>], holder: ResolvedHold) -> Result<(), Rejection> {
+    fn check_capacity(&self, records: &[Option<&Instance>], target: TargetLease) -> Result<(), Rejection> {
         let records = || records.iter().copied();
         let new = records().filter(Option::is_none).count();
         let limit = self.settings.max_instances;
         if new > 0 && exceeds(self.instance_count() + new, limit) {
             return Err(Rejection::TooManyInstances { lease_id: None, limit });
         }
-        match holder {
-            ResolvedHold::KeptOwn { .. } | ResolvedHold::Permanent => Ok(()),
-            ResolvedHold::NewOwn { .. } => {
+        match target {
+            TargetLease::ExistingOwn { .. } | TargetLease::Permanent => Ok(()),
+            TargetLease::NewOwn { .. } => {
                 // A takeover removes the previous own lease, which frees capacity for the new one.
-                let mut held_by = records().flatten().filter_map(Instance::lease_id);
-                let frees_lease = held_by.any(|id| self.is_own(id));
+                let mut old_lease = records().flatten().filter_map(Instance::lease_id);
+                let frees_lease = old_lease.any(|id| self.is_own(id));
                 let limit = self.settings.max_leases;
                 if !frees_lease && exceeds(self.lease_count() + 1, limit) {
                     return Err(Rejection::TooManyLeases { limit });
                 }
                 Ok(())
             }
-            ResolvedHold::Shared { lease_id, .. } => {
-                let held = self.leases.holding(lease_id).map_or(0, Holding::len) as usize;
+            TargetLease::Shared { lease_id, .. } => {
+                let attached = self.leases.keys(lease_id).map_or(0, LeaseKeys::len) as usize;
                 let joins = records().filter(|record| record.and_then(Instance::lease_id) != Some(lease_id));
                 let joining = joins.count();
                 let limit = self.settings.max_instances_per_lease;
-                if joining > 0 && exceeds(held + joining, limit) {
+                if joining > 0 && exceeds(attached + joining, limit) {
                     let lease_id = Some(lease_id);
                     return Err(Rejection::TooManyInstances { lease_id, limit });
                 }
@@ -249,22 +255,22 @@ pub(super) fn exceeds(count: usize, limit: u64) -> bool {
     u64::try_from(count).map_or(true, |count| count > limit)
 }
 
-/// Returns the instances in the order of their keys, and rejects duplicates.
-fn in_key_order(instances: &[InstanceSpec]) -> Result<Vec<&InstanceSpec>, Rejection> {
-    let mut in_order: Vec<(&InstanceSpec, usize)> = instances.iter().zip(0..).collect();
-    in_order.sort_by(|(a, m), (b, n)| (&a.key, m).cmp(&(&b.key, n)));
-    let twice = in_order
+/// Returns the instances with their indexes, sorted by key. Rejects duplicate keys.
+fn sort_by_key(instances: &[InstanceSpec]) -> Result<Vec<(&InstanceSpec, usize)>, Rejection> {
+    let mut sorted: Vec<(&InstanceSpec, usize)> = instances.iter().zip(0..).collect();
+    sorted.sort_by(|(a, m), (b, n)| (&a.key, m).cmp(&(&b.key, n)));
+    let duplicate = sorted
         .windows(2)
         .filter(|pair| pair[0].0.key == pair[1].0.key)
         .map(|pair| pair[1].1)
         .min();
-    if let Some(index) = twice {
+    if let Some(index) = duplicate {
         return Err(Rejection::InvalidField {
             path: format!("instances[{index}].key"),
             problem: FieldProblem::DuplicateKey,
         });
     }
-    Ok(in_order.into_iter().map(|(spec, _)| spec).collect())
+    Ok(sorted)
 }
 
 #[cfg(test)]

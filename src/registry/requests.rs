@@ -8,9 +8,7 @@ use std::{
 
 use imbl::Vector;
 
-use super::{
-    Command, CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, Request, State, applier::Applier,
-};
+use super::{Command, CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, Request, State, apply::Applier};
 use crate::model::{Hold, Instance, LeaseId, LeaseTime, RequestId, Revision, Ttl};
 
 /// The retention period of outcomes, in lease time. It exceeds the 60 s that the API promises, because an attempt that
@@ -70,7 +68,7 @@ pub enum FirstOutcome {
 /// The remembered requests, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
-    recent: Vector<Arc<RememberedRequest>>,
+    recent: Vector<RememberedRequest>,
     /// The total size of the records in `recent`.
     record_bytes: u64,
     /// The number of the first request that may still have its record. Requests are numbered from 0, forgotten ones
@@ -85,15 +83,19 @@ pub(super) struct Requests {
 pub(super) struct RequestIndex(HashMap<RequestId, u64>);
 
 impl Requests {
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<RememberedRequest>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &RememberedRequest> {
         self.recent.iter()
+    }
+
+    pub(super) fn newest(&self) -> Option<&RememberedRequest> {
+        self.recent.back()
     }
 
     pub(super) fn len(&self) -> usize {
         self.recent.len()
     }
 
-    pub(super) fn push(&mut self, request: Arc<RememberedRequest>) {
+    pub(super) fn push(&mut self, request: RememberedRequest) {
         self.record_bytes += request.record_bytes();
         self.recent.push_back(request);
     }
@@ -123,27 +125,11 @@ impl Requests {
                 return;
             };
             self.record_bytes -= request.record_bytes();
-            if let FirstOutcome::Updated { instance, .. } = &mut Arc::make_mut(request).outcome {
+            if let FirstOutcome::Updated { instance, .. } = &mut request.outcome {
                 *instance = None;
             }
             self.first_record += 1;
         }
-    }
-
-    /// Checks that the requests are in apply order and have unique ids.
-    pub(super) fn check(&self, clock: LeaseTime) -> Result<(), String> {
-        let mut last = LeaseTime(0);
-        let mut ids = std::collections::BTreeSet::new();
-        for request in &self.recent {
-            if request.applied_at < last || request.applied_at > clock {
-                return Err(format!("request {:?} is out of order", request.id));
-            }
-            if !ids.insert(request.id) {
-                return Err(format!("request {:?} is remembered twice", request.id));
-            }
-            last = request.applied_at;
-        }
-        Ok(())
     }
 }
 
@@ -157,7 +143,7 @@ impl State {
     /// Returns the lease time after which all requests are forgotten, if any are remembered.
     #[must_use]
     pub fn remembered_until(&self) -> Option<LeaseTime> {
-        Some(self.requests.recent.back()?.applied_at.after(REMEMBERED_FOR))
+        Some(self.requests.newest()?.applied_at.after(REMEMBERED_FOR))
     }
 }
 
@@ -167,7 +153,7 @@ impl RequestIndex {
         Self(numbered.map(|(request, number)| (request.id, number)).collect())
     }
 
-    pub(super) fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a Arc<RememberedRequest>> {
+    pub(super) fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a RememberedRequest> {
         let number = self.0.get(&id)? - requests.forgotten;
         requests.recent.get(usize::try_from(number).ok()?)
     }
@@ -252,24 +238,22 @@ impl RememberedRequest {
 }
 
 impl Applier<'_> {
-    /// Runs a request, or returns the outcome of its first attempt.
-    pub(super) fn run_once(&mut self, request: &Request) -> CommandReply {
-        let Some(id) = request.id else {
-            return self.run(&request.command);
+    /// Returns the reply to the first attempt of a request, or `None` if this is the first attempt.
+    pub(super) fn reply_to_retry(&mut self, request: &Request) -> Option<CommandReply> {
+        let first = self.index.find(&self.state.requests, request.id?)?;
+        let Some(reply) = first.reply(request, self.state) else {
+            return Some(self.reused_id());
         };
-        if let Some(first) = self.index.find(&self.state.requests, id) {
-            let Some(reply) = first.reply(request, self.state) else {
-                return self.reused_id();
-            };
-            self.renew_repeated(&request.command, &reply);
-            return reply;
-        }
-        let reply = self.run(&request.command);
-        let remembered = RememberedRequest::new(id, request.checksum, self.state.clock, &reply);
+        self.renew_repeated(&request.command, &reply);
+        Some(reply)
+    }
+
+    /// Remembers the reply to the first attempt of a request, if the request has an id.
+    pub(super) fn remember(&mut self, request: &Request, reply: &CommandReply) {
+        let Some(id) = request.id else { return };
         let requests = &mut self.state.requests;
         self.index.0.insert(id, requests.forgotten + requests.len() as u64);
-        requests.push(Arc::new(remembered));
-        reply
+        requests.push(RememberedRequest::new(id, request.checksum, self.state.clock, reply));
     }
 
     fn reused_id(&self) -> CommandReply {
@@ -295,9 +279,9 @@ impl Applier<'_> {
             _ => None,
         };
         if let Some(lease_id) = lease_id
-            && let Some(ttl) = self.state.leases.row(lease_id).map(|row| row.ttl)
+            && let Some(ttl) = self.state.leases.get(lease_id).map(|lease| lease.ttl)
         {
-            self.renew_with(lease_id, ttl);
+            self.renew_with_ttl(lease_id, ttl);
         }
     }
 }
@@ -472,13 +456,13 @@ mod tests {
         let mut requests = Requests::default();
         let mut index = RequestIndex::default();
         for number in 0..5 {
-            requests.push(Arc::new(RememberedRequest {
+            requests.push(RememberedRequest {
                 id: RequestId([number; 16]),
                 checksum: 0,
                 applied_at: LeaseTime(0),
                 revision: Revision(0),
                 outcome: FirstOutcome::Other(Ok(Outcome::Deregistered { existed: false })),
-            }));
+            });
         }
         requests.forget(&mut index, LeaseTime(0), 3);
         let left: Vec<_> = requests.iter().map(|request| request.id.0[0]).collect();

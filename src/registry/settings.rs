@@ -2,7 +2,7 @@
 //!
 //! Both are part of the state, so that all nodes apply an entry by the same rules.
 
-use super::{FieldProblem, Outcome, Rejection, applier::Applier, register::exceeds};
+use super::{FieldProblem, Outcome, Rejection, apply::Applier, register::exceeds};
 use crate::model::limits;
 
 /// The settings that `apply` uses. Nodes with different settings would diverge.
@@ -113,7 +113,7 @@ impl Applier<'_> {
     pub(super) fn change_settings(&mut self, change: &SettingsChange) -> Result<Outcome, Rejection> {
         let state = &*self.state;
         let largest_lease = || {
-            let instances = state.leases.after(None).map(|(_, _, row)| row.instances);
+            let instances = state.leases.after(None).map(|(_, _, lease)| lease.instances);
             instances.max().unwrap_or_default() as usize
         };
         let SettingsChange {

@@ -11,9 +11,9 @@ use std::{collections::HashSet, iter, sync::Arc};
 
 use super::{
     FirstOutcome, Format, RememberedRequest, Settings, State,
-    deadlines::Row,
     fences::{self, Fence},
-    holdings::Holding,
+    leases::Lease,
+    leases::LeaseKeys,
     leases::Leases,
 };
 use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, RequestId, Revision, Ttl};
@@ -66,7 +66,7 @@ pub enum SnapshotItem {
         until: LeaseTime,
     },
     /// A recent request and its outcome.
-    Request(Arc<RememberedRequest>),
+    Request(RememberedRequest),
 }
 
 impl State {
@@ -80,11 +80,11 @@ impl State {
             next_lease_id: self.leases.next_id(),
             settings: self.settings.clone(),
         };
-        let lease = |(lease_id, holding, row): (LeaseId, &Holding, &Row)| SnapshotItem::Lease {
+        let lease = |(lease_id, keys, lease): (LeaseId, &LeaseKeys, &Lease)| SnapshotItem::Lease {
             lease_id,
-            ttl: row.ttl,
-            own: matches!(holding, Holding::Own(_)),
-            deadline: row.deadline,
+            ttl: lease.ttl,
+            own: matches!(keys, LeaseKeys::Own(_)),
+            deadline: lease.deadline,
         };
         let fence = |(key, fence): (&InstanceKey, &Fence)| SnapshotItem::Fence {
             key: key.clone(),
@@ -106,64 +106,63 @@ impl State {
     ///
     /// # Errors
     /// Returns the iterator's first error, or [`InvalidSnapshot`] if the items are inconsistent.
-    pub fn from_items<E>(items: impl Iterator<Item = Result<SnapshotItem, E>>) -> Result<Self, E>
+    pub fn from_items<E>(mut items: impl Iterator<Item = Result<SnapshotItem, E>>) -> Result<Self, E>
     where
         E: From<InvalidSnapshot>,
     {
-        let mut items = items;
         let mut first = items.next().transpose()?;
         let mut format = Format::default();
-        if let Some(SnapshotItem::Format(raised)) = first {
-            ensure(raised.number > Format::FIRST, || "first format is implicit".into())?;
-            format = raised;
+        if let Some(SnapshotItem::Format(current)) = first {
+            ensure(current.number > Format::FIRST, || "first format is implicit".into())?;
+            format = current;
             first = items.next().transpose()?;
         }
-        let mut restore = match first {
+        let mut builder = match first {
             Some(SnapshotItem::State {
                 revision,
                 clock,
                 next_lease_id,
                 settings,
-            }) => Restore::begin(format, revision, clock, next_lease_id, settings)?,
+            }) => StateBuilder::new(format, revision, clock, next_lease_id, settings)?,
             Some(_) => return Err(InvalidSnapshot("it doesn't start with the state".into()).into()),
             None => return Err(InvalidSnapshot("it is empty".into()).into()),
         };
         for item in items {
-            restore.take(item?)?;
+            builder.add(item?)?;
         }
-        Ok(restore.finish()?)
+        Ok(builder.finish()?)
     }
 }
 
 /// A lease whose instances haven't all been read yet.
-struct Staged {
+struct PendingLease {
     ttl: Ttl,
-    own: bool,
     deadline: LeaseTime,
-    keys: Vec<InstanceKey>,
+    /// `None` until the instance of an own lease has been read.
+    keys: Option<LeaseKeys>,
 }
 
 /// A state that is being restored.
-struct Restore {
+struct StateBuilder {
     state: State,
     /// `lease_ids[i]` is the id of `leases[i]`. The ids are stored separately for fast binary search.
     lease_ids: Vec<LeaseId>,
-    leases: Vec<Staged>,
+    leases: Vec<PendingLease>,
     last_instance: Option<InstanceKey>,
     last_fence: Option<InstanceKey>,
     request_ids: HashSet<RequestId>,
 }
 
-fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> Result<(), InvalidSnapshot> {
-    if holds {
+fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), InvalidSnapshot> {
+    if condition {
         Ok(())
     } else {
-        Err(InvalidSnapshot(otherwise()))
+        Err(InvalidSnapshot(message()))
     }
 }
 
-impl Restore {
-    fn begin(
+impl StateBuilder {
+    fn new(
         format: Format,
         revision: Revision,
         clock: LeaseTime,
@@ -195,9 +194,9 @@ impl Restore {
         })
     }
 
-    fn take(&mut self, item: SnapshotItem) -> Result<(), InvalidSnapshot> {
-        let in_place = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
-        ensure(in_place, || "it has items after the remembered requests".into())?;
+    fn add(&mut self, item: SnapshotItem) -> Result<(), InvalidSnapshot> {
+        let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
+        ensure(in_order, || "it has items after the remembered requests".into())?;
         match item {
             SnapshotItem::Format(_) => Err(InvalidSnapshot("the format is out of order".into())),
             SnapshotItem::State { .. } => Err(InvalidSnapshot("it has two states".into())),
@@ -206,30 +205,30 @@ impl Restore {
                 ttl,
                 own,
                 deadline,
-            } => self.take_lease(lease_id, ttl, own, deadline),
-            SnapshotItem::Instance(instance) => self.take_instance(instance),
+            } => self.add_lease(lease_id, ttl, own, deadline),
+            SnapshotItem::Instance(instance) => self.add_instance(instance),
             SnapshotItem::Fence {
                 key,
                 incarnation,
                 until,
-            } => self.take_fence(key, incarnation, until),
-            SnapshotItem::Request(request) => self.take_request(request),
+            } => self.add_fence(key, incarnation, until),
+            SnapshotItem::Request(request) => self.add_request(request),
         }
     }
 
-    fn take_lease(
+    fn add_lease(
         &mut self,
         lease_id: LeaseId,
         ttl: Ttl,
         own: bool,
         deadline: LeaseTime,
     ) -> Result<(), InvalidSnapshot> {
-        let in_place = self.last_instance.is_none()
+        let in_order = self.last_instance.is_none()
             && self.last_fence.is_none()
             && self.lease_ids.last().is_none_or(|last| *last < lease_id);
-        ensure(in_place, || format!("lease {lease_id} is out of order"))?;
-        let given = lease_id >= LeaseId(1) && lease_id < self.state.leases.next_id();
-        ensure(given || (!own && is_valid_caller_chosen(lease_id)), || {
+        ensure(in_order, || format!("lease {lease_id} is out of order"))?;
+        let assigned = lease_id >= LeaseId(1) && lease_id < self.state.leases.next_id();
+        ensure(assigned || (!own && lease_id.is_caller_chosen()), || {
             format!("lease {lease_id} was never assigned")
         })?;
         let latest = self.state.clock.after(ttl.as_duration());
@@ -237,19 +236,15 @@ impl Restore {
             format!("the deadline of lease {lease_id} is more than one TTL ahead")
         })?;
         self.lease_ids.push(lease_id);
-        self.leases.push(Staged {
-            ttl,
-            own,
-            deadline,
-            keys: Vec::new(),
-        });
+        let keys = (!own).then(|| LeaseKeys::Shared(Arc::default()));
+        self.leases.push(PendingLease { ttl, deadline, keys });
         Ok(())
     }
 
-    fn take_instance(&mut self, mut instance: Arc<Instance>) -> Result<(), InvalidSnapshot> {
+    fn add_instance(&mut self, mut instance: Arc<Instance>) -> Result<(), InvalidSnapshot> {
         let key = instance.key();
-        let in_place = self.last_fence.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
-        ensure(in_place, || format!("instance {key} is out of order"))?;
+        let in_order = self.last_fence.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
+        ensure(in_order, || format!("instance {key} is out of order"))?;
         let (created, changed) = (instance.create_revision, instance.mod_revision);
         let in_history = Revision(1) <= created && created <= changed && changed <= self.state.revision;
         ensure(in_history, || {
@@ -261,18 +256,21 @@ impl Restore {
         let key = self.state.summaries.intern(key);
         if let Some((lease_id, ttl)) = instance.lease {
             let found = self.lease_ids.binary_search(&lease_id);
-            let Some(staged) = found.ok().map(|index| &mut self.leases[index]) else {
+            let Some(lease) = found.ok().map(|index| &mut self.leases[index]) else {
                 return Err(InvalidSnapshot(format!(
                     "instance {key} refers to lease {lease_id}, which doesn't exist"
                 )));
             };
-            ensure(staged.ttl == ttl, || {
+            ensure(lease.ttl == ttl, || {
                 format!("instance {key} and its lease {lease_id} have different TTLs")
             })?;
-            ensure(!staged.own || staged.keys.is_empty(), || {
-                format!("the own lease {lease_id} holds two instances")
-            })?;
-            staged.keys.push(key.clone());
+            match &mut lease.keys {
+                None => lease.keys = Some(LeaseKeys::Own(key.clone())),
+                Some(LeaseKeys::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
+                Some(LeaseKeys::Own(_)) => {
+                    return Err(InvalidSnapshot(format!("the own lease {lease_id} holds two instances")));
+                }
+            }
         }
         self.last_instance = Some(key.clone());
         // A record that was just decoded isn't shared yet, so its key can be replaced. A record of a live state keeps
@@ -284,14 +282,14 @@ impl Restore {
         Ok(())
     }
 
-    fn take_fence(
+    fn add_fence(
         &mut self,
         key: InstanceKey,
         incarnation: Incarnation,
         until: LeaseTime,
     ) -> Result<(), InvalidSnapshot> {
-        let in_place = self.last_fence.as_ref().is_none_or(|last| *last < key);
-        ensure(in_place, || format!("the fence at {key} is out of order"))?;
+        let in_order = self.last_fence.as_ref().is_none_or(|last| *last < key);
+        ensure(in_order, || format!("the fence at {key} is out of order"))?;
         ensure(self.state.instance(&key).is_none(), || {
             format!("{key} has both a record and a fence")
         })?;
@@ -299,56 +297,46 @@ impl Restore {
             format!("the fence at {key} expires later than a new one would")
         })?;
         self.state.fences.insert(key.clone(), Fence { incarnation, until });
-        let within = u64::try_from(self.state.fences.len()).is_ok_and(|len| len <= self.state.settings.max_fences);
-        ensure(within, || {
+        let within_limit =
+            u64::try_from(self.state.fences.len()).is_ok_and(|len| len <= self.state.settings.max_fences);
+        ensure(within_limit, || {
             format!("it has more than {} fences", self.state.settings.max_fences)
         })?;
         self.last_fence = Some(key);
         Ok(())
     }
 
-    fn take_request(&mut self, mut request: Arc<RememberedRequest>) -> Result<(), InvalidSnapshot> {
-        let last = self.state.requests.iter().next_back();
-        let in_place = last.is_none_or(|last| last.applied_at <= request.applied_at);
-        ensure(in_place && request.applied_at <= self.state.clock, || {
+    fn add_request(&mut self, mut request: RememberedRequest) -> Result<(), InvalidSnapshot> {
+        let last = self.state.requests.newest();
+        let in_order = last.is_none_or(|last| last.applied_at <= request.applied_at);
+        ensure(in_order && request.applied_at <= self.state.clock, || {
             format!("request {:?} is out of order", request.id)
         })?;
         ensure(self.request_ids.insert(request.id), || {
             format!("request {:?} is remembered twice", request.id)
         })?;
         // The registry usually still has the same record, so share its allocation.
-        if let Some(request) = Arc::get_mut(&mut request)
-            && let FirstOutcome::Updated {
-                instance: Some(instance),
-                ..
-            } = &mut request.outcome
-            && let Some(present) = self.state.instance(instance.key())
-            && present == instance
+        if let FirstOutcome::Updated {
+            instance: Some(instance),
+            ..
+        } = &mut request.outcome
+            && let Some(current) = self.state.instance(instance.key())
+            && current == instance
         {
-            *instance = Arc::clone(present);
+            *instance = Arc::clone(current);
         }
         self.state.requests.push(request);
         Ok(())
     }
 
     fn finish(mut self) -> Result<State, InvalidSnapshot> {
-        for (lease_id, staged) in self.lease_ids.into_iter().zip(self.leases) {
-            let holding = if staged.own {
-                let key = staged.keys.into_iter().next();
-                let empty = || InvalidSnapshot(format!("the own lease {lease_id} holds no instance"));
-                Holding::Own(key.ok_or_else(empty)?)
-            } else {
-                Holding::Shared(Arc::new(staged.keys.into_iter().collect()))
-            };
-            self.state.leases.insert(lease_id, holding, staged.ttl, staged.deadline);
+        for (lease_id, lease) in self.lease_ids.into_iter().zip(self.leases) {
+            let empty = || InvalidSnapshot(format!("the own lease {lease_id} holds no instance"));
+            let keys = lease.keys.ok_or_else(empty)?;
+            self.state.leases.insert(lease_id, keys, lease.ttl, lease.deadline);
         }
         Ok(self.state)
     }
-}
-
-/// Returns whether a caller may choose this id for a lease. The API has no numbers above 2^63 - 1.
-pub(super) fn is_valid_caller_chosen(id: LeaseId) -> bool {
-    id >= LeaseId::FIRST_CALLER_CHOSEN && i64::try_from(id.0).is_ok()
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ impl State {
     }
 
     /// Removes and returns a record, and updates the counts. The caller must update the record's lease and fence.
-    pub(super) fn take(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
+    pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.change(Some(&before), None);
         Some(before)

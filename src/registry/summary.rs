@@ -132,8 +132,8 @@ impl Summaries {
             *counts.of(after.spec.status) += 1;
             counts.newest = Some(counts.newest.unwrap_or_default().max(after.mod_revision));
         }
-        let is_over = counts.is_empty();
-        if is_over {
+        let is_empty = counts.is_empty();
+        if is_empty {
             self.services.remove(&sort_key as &dyn SortKey);
         }
         if before.is_some() == after.is_some() {
@@ -141,7 +141,7 @@ impl Summaries {
         }
         let count = self.namespaces.entry(key.namespace.clone()).or_default();
         count.instances = count.instances + u32::from(after.is_some()) - u32::from(before.is_some());
-        count.services = count.services + u32::from(is_new) - u32::from(is_over);
+        count.services = count.services + u32::from(is_new) - u32::from(is_empty);
         if count.instances == 0 {
             self.namespaces.remove(&key.namespace);
         }

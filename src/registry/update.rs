@@ -4,10 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use super::{
     FieldProblem, Outcome, Rejection, Update,
-    applier::{Applier, check_revision},
+    apply::{Applier, check_revision},
 };
 use crate::model::{
-    Instance, InstanceSpec,
+    Instance, InstanceSpec, Text,
     limits::{METADATA_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
@@ -67,10 +67,14 @@ impl Update {
         if let Some(version) = version {
             spec.version = version.as_str().into();
         }
-        spec.tags.retain(|tag| !remove_tags.contains(tag.as_str()));
-        spec.tags.extend(add_tags);
-        spec.metadata.retain(|key, _| !remove_metadata.contains(key.as_str()));
-        spec.metadata.extend(set_metadata);
+        let tags = before.tags.iter().filter(|tag| !remove_tags.contains(tag.as_str()));
+        spec.tags = tags.cloned().chain(add_tags.iter().map(Text::from)).collect();
+        let old_entries = before
+            .metadata
+            .iter()
+            .filter(|(key, _)| !remove_metadata.contains(key.as_str()));
+        let new_entries = set_metadata.iter().map(|(key, value)| (key.into(), value.into()));
+        spec.metadata = old_entries.cloned().chain(new_entries).collect();
         spec
     }
 }
@@ -91,14 +95,14 @@ fn check_limits(spec: &InstanceSpec, command: &Update) -> Result<(), Rejection> 
     }
     let bytes = spec.encoded_bytes();
     if bytes > RECORD_MAX_BYTES {
-        let grown = if !command.set_metadata.is_empty() {
+        let field = if !command.set_metadata.is_empty() {
             "set_metadata"
         } else if !command.add_tags.is_empty() {
             "add_tags"
         } else {
             "version"
         };
-        return invalid(grown, FieldProblem::RecordTooLarge(bytes as u64));
+        return invalid(field, FieldProblem::RecordTooLarge(bytes as u64));
     }
     Ok(())
 }
@@ -172,8 +176,8 @@ mod tests {
         };
         assert_eq!(run(&mut harness, command), Ok(true));
         let spec = &harness.instance("api/a").unwrap().spec;
-        assert_eq!(spec.tags, add(&["blue"]).into());
-        assert_eq!(spec.metadata, [("k", "2")].into());
+        assert_eq!(spec.tags, add(&["blue"]).into_iter().collect());
+        assert_eq!(spec.metadata, [("k", "2")].into_iter().collect());
     }
 
     #[test]

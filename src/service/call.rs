@@ -2,27 +2,22 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
 use futures_util::Stream;
-use rand::Rng as _;
+use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Request, Status, metadata::MetadataMap};
+use tonic::{Status, metadata::MetadataMap};
 
-use super::status::{CallKind, bad_write, error_status};
+use super::status::{CallKind, error_status};
 use crate::{
-    model::{InstanceId, Revision},
-    node::{Node, NodeError, Read},
-    registry::Outcome,
-    wire::{
-        ApiError, Reason,
-        header::Header,
-        request::{ReadOptions, Write, WriteRequest},
-    },
+    model::Revision,
+    node::{Node, Read},
+    wire::{ApiError, Reason, header::Header, request::ReadOptions},
 };
 
 /// The maximum time that a call waits for a quorum, whatever its deadline.
@@ -102,39 +97,6 @@ pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -
         .map_err(|error| error_status(error, CallKind::Read))
 }
 
-/// Checks a write and proposes it. Returns the header of the response, and the outcome.
-pub(super) fn write(
-    node: &Node,
-    request: Request<WriteRequest>,
-) -> impl Future<Output = Result<(Header<'_>, Outcome), Status>> {
-    let deadline = deadline(request.metadata());
-    // The request is checked here, so that the future needn't hold it.
-    let write = check_write(request.into_inner());
-    async move { propose(node, write?, deadline).await }
-}
-
-pub(super) fn check_write(request: WriteRequest) -> Result<Write, Status> {
-    Write::new(request, random_id).map_err(bad_write)
-}
-
-pub(super) async fn propose(node: &Node, write: Write, deadline: Instant) -> Result<(Header<'_>, Outcome), Status> {
-    let written = node.write(write, deadline).await;
-    let (revision, outcome) = written.map_err(|error| error_status(error, CallKind::Write))?;
-    Ok((header(node, revision, Freshness::Linearizable), outcome))
-}
-
-/// Returns 16 random hex digits.
-fn random_id() -> InstanceId {
-    let text = format!("{:016x}", rand::rng().random::<u64>());
-    InstanceId::parse(&text).expect("hex digits are a valid id")
-}
-
-/// Returns the error for an outcome that doesn't belong to the command. Only a bug in Roster can cause it.
-pub(super) fn mismatched() -> Status {
-    tracing::error!("outcome does not match the command");
-    error_status(NodeError::OutcomeUnknown, CallKind::Write)
-}
-
 /// The reason why nothing more can be sent on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendError {
@@ -197,10 +159,7 @@ impl<T> ResponseSender<T> {
     /// Sets the stream's final status, which is sent after all messages, once every clone of this sender is
     /// dropped. Only the first call has an effect. Never blocks, because the status needs no buffer space.
     pub(super) fn end_with(&self, status: Status) {
-        self.end
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get_or_insert(status);
+        self.end.lock().get_or_insert(status);
     }
 }
 
@@ -238,7 +197,7 @@ impl<T> Stream for ResponseStream<T> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         Poll::Ready(match ready!(self.receiver.poll_recv(cx)) {
             Some(answer) => Some(Ok(answer)),
-            None => self.end.lock().unwrap_or_else(PoisonError::into_inner).take().map(Err),
+            None => self.end.lock().take().map(Err),
         })
     }
 }

@@ -3,7 +3,8 @@
 use tonic::{Request, Response, Status};
 
 use super::{
-    call::{Freshness, deadline, header, mismatched, read, write},
+    call::{Freshness, deadline, header, read},
+    registry::{unexpected_outcome, write},
     status::{CallKind, bad_read, error_status, invalid},
 };
 use crate::{
@@ -93,7 +94,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<v1::ChangeSettingsResponse>, Status> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::ChangeSettings)).await?;
         let Outcome::SettingsChanged(settings) = outcome else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::ChangeSettingsResponse {
             header: Some(header.to_proto()),

@@ -3,8 +3,9 @@
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{Batches, deadline, mismatched, write},
+    call::{Batches, deadline},
     keep_alive, lists,
+    registry::{unexpected_outcome, write},
     status::{CallKind, bad_write, error_status},
 };
 use crate::{
@@ -40,7 +41,7 @@ impl Leases for LeasesService {
     ) -> Result<Response<v1::GrantLeaseResponse>, Status> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::GrantLease)).await?;
         let Outcome::Granted(lease) = outcome else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::GrantLeaseResponse {
             header: Some(header.to_proto()),
@@ -55,7 +56,7 @@ impl Leases for LeasesService {
     ) -> Result<Response<v1::RevokeLeaseResponse>, Status> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::RevokeLease)).await?;
         let Outcome::Revoked { existed, removed } = outcome else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         let removed = count_to_proto(removed);
         Ok(Response::new(v1::RevokeLeaseResponse {

@@ -8,18 +8,16 @@ use tonic::{Request, Response, Status};
 
 use super::{
     call::{CALL_MAX, deadline},
-    paging::{PAGE_MAX_BYTES, PageError, fill, fill_instances, fill_page, forward_page, open_page, page_expired},
+    paging::{PAGE_MAX_BYTES, Page, PageError, fill_instances, forward_page, page_expired},
     status::no_lease,
 };
 use crate::{
-    model::LeaseId,
     node::Node,
     wire::{
         instance::{encoded, key_to_proto},
         internal::{ForwardPageRequest, ForwardPageResponse},
         lease::{count_to_proto, lease_to_proto},
         member::encoded_position,
-        page_token::After,
         raw, request, v1,
     },
 };
@@ -79,21 +77,16 @@ impl PagedRead for v1::ListRequest {
     type Response = raw::ListResponse;
 
     async fn read(&self, node: &Node, deadline: Instant) -> Result<Self::Response, PageError> {
-        let list = request::list(self.clone())?;
-        let version = open_page(node, &list.page, list.read, deadline).await?;
-        let after = match &version.after {
-            Some(After::Instance(key)) => Some(key.clone()),
-            _ => None,
-        };
-        let selector = Arc::new(list.selector);
-        let filled = fill_instances(&version.state, &selector, after, list.page.size, PAGE_MAX_BYTES).await?;
-        let last = filled.last(|record| After::Instance(record.key().clone()));
-        let revision = version.state.revision();
+        let (selector, request) = request::list(self.clone())?;
+        let page = Page::open(node, request, deadline).await?;
+        let (selector, after) = (Arc::new(selector), page.after().cloned());
+        let records = fill_instances(&page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await?;
+        let last = records.elements.last().filter(|_| records.more);
         Ok(raw::ListResponse {
-            header: version.header(node).encoded(),
-            instances: filled.elements.iter().map(|record| encoded(record)).collect(),
-            next_page_token: version.next_token(node, &list.page, last),
-            position: encoded_position(node.position(revision)),
+            header: page.header().encoded(),
+            instances: records.elements.iter().map(|record| encoded(record)).collect(),
+            next_page_token: page.next_token(last.map(|record| record.key().clone())),
+            position: encoded_position(node.position(page.state.revision())),
         })
     }
 }
@@ -103,29 +96,25 @@ impl PagedRead for v1::ListServicesRequest {
     type Response = v1::ListServicesResponse;
 
     async fn read(&self, node: &Node, deadline: Instant) -> Result<Self::Response, PageError> {
-        let list = request::list_services(self)?;
-        let version = open_page(node, &list.page, list.read, deadline).await?;
-        let after = match &version.after {
-            Some(After::Service(namespace, service)) => Some((namespace.clone(), service.clone())),
-            _ => None,
-        };
-        let services = version.state.services(list.namespace.as_ref(), after.as_ref());
-        let services = services.map(|summary| v1::ServiceSummary {
-            namespace: summary.namespace.as_str().into(),
-            service: summary.service.as_str().into(),
-            starting: count_to_proto(summary.starting),
-            up: count_to_proto(summary.up),
-            draining: count_to_proto(summary.draining),
-            down: count_to_proto(summary.down),
-            mod_revision: summary.mod_revision.as_i64(),
-        });
-        let filled = fill_page(services, list.page.size);
-        let last = filled.elements.last().filter(|_| filled.more);
-        let last = last.and_then(|summary| service_after(&summary.namespace, &summary.service));
+        let (namespace, request) = request::list_services(self)?;
+        let page = Page::open(node, request, deadline).await?;
+        let summaries = page.state.services(namespace.as_ref(), page.after());
+        let (services, next_page_token) = page.fill(summaries.map(|summary| {
+            let message = v1::ServiceSummary {
+                namespace: summary.namespace.to_string(),
+                service: summary.service.to_string(),
+                starting: count_to_proto(summary.starting),
+                up: count_to_proto(summary.up),
+                draining: count_to_proto(summary.draining),
+                down: count_to_proto(summary.down),
+                mod_revision: summary.mod_revision.as_i64(),
+            };
+            ((summary.namespace, summary.service), message)
+        }));
         Ok(v1::ListServicesResponse {
-            header: Some(version.header(node).to_proto()),
-            next_page_token: version.next_token(node, &list.page, last),
-            services: filled.elements,
+            header: Some(page.header().to_proto()),
+            services,
+            next_page_token,
         })
     }
 }
@@ -135,29 +124,19 @@ impl PagedRead for v1::ListNamespacesRequest {
     type Response = v1::ListNamespacesResponse;
 
     async fn read(&self, node: &Node, deadline: Instant) -> Result<Self::Response, PageError> {
-        let list = request::list_namespaces(self)?;
-        let version = open_page(node, &list.page, list.read, deadline).await?;
-        let after = match &version.after {
-            Some(After::Namespace(namespace)) => Some(namespace.clone()),
-            _ => None,
-        };
-        let namespaces = version
-            .state
-            .namespaces(after.as_ref())
-            .map(|summary| v1::NamespaceSummary {
-                namespace: summary.namespace.as_str().into(),
+        let page = Page::open(node, request::list_namespaces(self)?, deadline).await?;
+        let (namespaces, next_page_token) = page.fill(page.state.namespaces(page.after()).map(|summary| {
+            let message = v1::NamespaceSummary {
+                namespace: summary.namespace.to_string(),
                 services: count_to_proto(summary.services),
                 instances: count_to_proto(summary.instances),
-            });
-        let filled = fill_page(namespaces, list.page.size);
-        let last = filled.elements.last().filter(|_| filled.more);
-        let last = last
-            .and_then(|summary| summary.namespace.parse().ok())
-            .map(After::Namespace);
+            };
+            (summary.namespace, message)
+        }));
         Ok(v1::ListNamespacesResponse {
-            header: Some(version.header(node).to_proto()),
-            next_page_token: version.next_token(node, &list.page, last),
-            namespaces: filled.elements,
+            header: Some(page.header().to_proto()),
+            namespaces,
+            next_page_token,
         })
     }
 }
@@ -167,25 +146,18 @@ impl PagedRead for v1::GetLeaseRequest {
     type Response = v1::GetLeaseResponse;
 
     async fn read(&self, node: &Node, deadline: Instant) -> Result<Self::Response, PageError> {
-        let get = request::get_lease(self)?;
-        let version = open_page(node, &get.page, get.read, deadline).await?;
-        let Some(lease) = version.state.lease(get.lease_id) else {
-            return Err(no_lease(get.lease_id, version.state.revision()).into());
+        let (lease_id, request) = request::get_lease(self)?;
+        let page = Page::open(node, request, deadline).await?;
+        let Some(lease) = page.state.lease(lease_id) else {
+            return Err(no_lease(lease_id, page.state.revision()).into());
         };
-        let after = match &version.after {
-            Some(After::LeaseInstance(key)) => Some(key.clone()),
-            _ => None,
-        };
-        let held = version.state.lease_instances(get.lease_id, after.as_ref());
-        let filled = fill(held, get.page.size, PAGE_MAX_BYTES, |key| {
-            key_to_proto(key).encoded_len()
-        });
-        let last = filled.last(|key| After::LeaseInstance((*key).clone()));
+        let keys = page.state.lease_instances(lease_id, page.after());
+        let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));
         Ok(v1::GetLeaseResponse {
-            header: Some(version.header(node).to_proto()),
+            header: Some(page.header().to_proto()),
             lease: Some(lease_to_proto(&lease)),
-            next_page_token: version.next_token(node, &get.page, last),
-            instances: filled.elements.into_iter().map(key_to_proto).collect(),
+            instances,
+            next_page_token,
         })
     }
 }
@@ -195,25 +167,13 @@ impl PagedRead for v1::ListLeasesRequest {
     type Response = v1::ListLeasesResponse;
 
     async fn read(&self, node: &Node, deadline: Instant) -> Result<Self::Response, PageError> {
-        let list = request::list_leases(self)?;
-        let version = open_page(node, &list.page, list.read, deadline).await?;
-        let after = match version.after {
-            Some(After::Lease(id)) => Some(id),
-            _ => None,
-        };
-        let filled = fill_page(
-            version.state.leases(after).map(|lease| lease_to_proto(&lease)),
-            list.page.size,
-        );
-        let last = filled.last(|lease| After::Lease(LeaseId(lease.lease_id.unsigned_abs())));
+        let page = Page::open(node, request::list_leases(self)?, deadline).await?;
+        let leases = page.state.leases(page.after().copied());
+        let (leases, next_page_token) = page.fill(leases.map(|lease| (lease.lease_id, lease_to_proto(&lease))));
         Ok(v1::ListLeasesResponse {
-            header: Some(version.header(node).to_proto()),
-            next_page_token: version.next_token(node, &list.page, last),
-            leases: filled.elements,
+            header: Some(page.header().to_proto()),
+            leases,
+            next_page_token,
         })
     }
-}
-
-fn service_after(namespace: &str, service: &str) -> Option<After> {
-    Some(After::Service(namespace.parse().ok()?, service.parse().ok()?))
 }

@@ -27,8 +27,8 @@ use crate::{
         header::Header,
         instance::encoded,
         internal::ForwardPageRequest,
-        page_token::{After, PageToken},
-        request::{Consistency, Page, ReadOptions},
+        page_token::{Cursor, PageToken},
+        request::{Consistency, PageRequest},
     },
 };
 
@@ -62,85 +62,92 @@ impl From<FieldErrors> for PageError {
     }
 }
 
-/// The state of the registry that a page is read from.
-#[derive(Clone, Debug)]
-pub(super) struct PageState {
+/// A page that is being read, and the state that it is read from.
+pub(super) struct Page<'a, C> {
+    node: &'a Node,
+    request: PageRequest<C>,
     pub(super) state: State,
     freshness: Freshness,
-    /// The number of the state's pin, if the state is pinned already.
-    pin: Option<u64>,
-    /// The last element of the previous page.
-    pub(super) after: Option<After>,
 }
 
-/// Finds the state that a page is read from.
-pub(super) async fn open_page(
-    node: &Node,
-    page: &Page,
-    options: ReadOptions,
-    deadline: Instant,
-) -> Result<PageState, PageError> {
-    let Some(token) = &page.token else {
-        let read = read(node, options, deadline).await?;
-        let freshness = Freshness::of(&read);
-        return Ok(PageState {
-            state: read.state,
+impl<'a, C: Cursor> Page<'a, C> {
+    /// Reads the current state for a first page, or looks up the pinned state for a later one.
+    pub(super) async fn open(node: &'a Node, request: PageRequest<C>, deadline: Instant) -> Result<Self, PageError> {
+        let (freshness, state) = match (&request.token, request.read.consistency) {
+            (None, _) => {
+                let read = read(node, request.read, deadline).await?;
+                (Freshness::of(&read), read.state)
+            }
+            // Later pages inherit the first page's consistency. The age of a pinned state isn't tracked.
+            (Some(token), Consistency::Linearizable) => (Freshness::Linearizable, pinned_state(node, token)?),
+            (Some(token), Consistency::Stale { .. }) => (Freshness::Stale(None), pinned_state(node, token)?),
+        };
+        Ok(Self {
+            node,
+            request,
+            state,
             freshness,
-            pin: None,
-            after: None,
+        })
+    }
+
+    /// Returns the maximum number of elements.
+    pub(super) fn size(&self) -> usize {
+        self.request.size
+    }
+
+    /// Returns the key of the previous page's last element.
+    pub(super) fn after(&self) -> Option<&C> {
+        self.request.token.as_ref().map(|token| &token.after)
+    }
+
+    pub(super) fn header(&self) -> Header<'a> {
+        header(self.node, self.state.revision(), self.freshness)
+    }
+
+    /// Takes as many messages as fit into the page, and returns them with the next page's token.
+    pub(super) fn fill<M: Message>(&self, elements: impl Iterator<Item = (C, M)>) -> (Vec<M>, String) {
+        let page = fill(elements, self.size(), PAGE_MAX_BYTES, |(_, message)| {
+            message.encoded_len()
         });
-    };
-    if token.cluster_id != node.cluster_id() {
-        let problem = "belongs to another cluster";
-        return Err(FieldErrors::one(&Path::Root.field("page_token"), problem).into());
-    }
-    if token.node_id != node.node_id() {
-        return Err(PageError::PinnedBy(token.node_id));
-    }
-    let state = node
-        .pinned(token.pin_id)
-        .map_err(|error| error_status(error, CallKind::Read))?;
-    // Pin numbers are reused after a restart. Comparing revisions detects a token from the previous process.
-    if state.revision() != token.revision {
-        return Err(page_expired().into());
-    }
-    // Later pages inherit the first page's consistency. The age of a pinned state isn't tracked.
-    let freshness = match options.consistency {
-        Consistency::Linearizable => Freshness::Linearizable,
-        Consistency::Stale { .. } => Freshness::Stale(None),
-    };
-    Ok(PageState {
-        state,
-        freshness,
-        pin: Some(token.pin_id),
-        after: Some(token.after.clone()),
-    })
-}
-
-impl PageState {
-    pub(super) fn header<'a>(&self, node: &'a Node) -> Header<'a> {
-        header(node, self.state.revision(), self.freshness)
+        let (mut keys, messages): (Vec<C>, Vec<M>) = page.elements.into_iter().unzip();
+        (messages, self.next_token(keys.pop().filter(|_| page.more)))
     }
 
-    /// Returns the token of the page after `last`, and pins the state for it. Without `last`, the list is complete:
-    /// unpins the state and returns `""`.
-    pub(super) fn next_token(&self, node: &Node, page: &Page, last: Option<After>) -> String {
+    /// Pins the state and returns the token of the page after `last`. Without `last`, the list is complete: unpins the
+    /// state and returns an empty token.
+    pub(super) fn next_token(&self, last: Option<C>) -> String {
+        let pin_id = self.request.token.as_ref().map(|token| token.pin_id);
         let Some(after) = last else {
-            if let Some(number) = self.pin {
-                node.unpin(number);
+            if let Some(pin_id) = pin_id {
+                self.node.pins().unpin(pin_id);
             }
             return String::new();
         };
         let token = PageToken {
-            cluster_id: node.cluster_id(),
-            node_id: node.node_id(),
-            pin_id: self.pin.unwrap_or_else(|| node.pin(self.state.clone())),
+            cluster_id: self.node.cluster_id(),
+            node_id: self.node.node_id(),
+            pin_id: pin_id.unwrap_or_else(|| self.node.pins().pin(self.state.clone())),
             revision: self.state.revision(),
-            request: page.request,
+            request_hash: self.request.request_hash,
             after,
         };
         token.encode()
     }
+}
+
+fn pinned_state<C>(node: &Node, token: &PageToken<C>) -> Result<State, PageError> {
+    if token.cluster_id != node.cluster_id() {
+        return Err(FieldErrors::one(&Path::Root.field("page_token"), "belongs to another cluster").into());
+    }
+    if token.node_id != node.node_id() {
+        return Err(PageError::PinnedBy(token.node_id));
+    }
+    // Pin ids are reused after a restart. Comparing revisions detects a token from the previous process.
+    let state = node
+        .pins()
+        .get(token.pin_id)
+        .filter(|state| state.revision() == token.revision);
+    state.ok_or_else(|| page_expired().into())
 }
 
 /// Requests a page from the node that has pinned its state. If that fails, the client has to start the list again.
@@ -172,13 +179,6 @@ pub(super) struct FilledPage<T> {
     pub(super) more: bool,
 }
 
-impl<T> FilledPage<T> {
-    /// Returns the position after which the next page starts, or `None` if this is the last page.
-    pub(super) fn last(&self, after: impl FnOnce(&T) -> After) -> Option<After> {
-        self.elements.last().filter(|_| self.more).map(after)
-    }
-}
-
 /// Takes elements until `count` or `max_bytes` is reached. A page always has at least one element if there is one, so
 /// that the list makes progress.
 pub(super) fn fill<T>(
@@ -202,11 +202,6 @@ pub(super) fn fill<T>(
         elements: filled,
         more: false,
     }
-}
-
-/// Fills a page up to [`PAGE_MAX_BYTES`].
-pub(super) fn fill_page<T: Message>(elements: impl Iterator<Item = T>, count: usize) -> FilledPage<T> {
-    fill(elements, count, PAGE_MAX_BYTES, Message::encoded_len)
 }
 
 /// Returns a page of the instances that match `selector`.

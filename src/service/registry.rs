@@ -1,22 +1,25 @@
-//! The `roster.v1.Registry` service.
+//! The `roster.v1.Registry` service, and the steps that all write handlers share.
 
+use rand::Rng as _;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{Freshness, ResponseStream, check_write, deadline, header, mismatched, propose, read, write},
+    call::{Freshness, ResponseStream, deadline, header, read},
     lists,
-    status::{CallKind, bad_read, error_status, no_instance},
+    status::{CallKind, bad_read, bad_write, error_status, no_instance},
     watch,
 };
 use crate::{
-    model::Instance,
+    model::{Instance, InstanceId},
     node::{Node, NodeError},
     registry::{BatchRegister, Command, Outcome},
     wire::{
-        instance::encoded,
+        header::Header,
+        instance::{encoded, encoded_uncached},
         raw,
         reply::registered_to_proto,
-        request::{self, WriteRequest},
+        request::{self, Write, WriteRequest},
         served::registry_server::Registry,
         time::duration_to_proto,
         v1,
@@ -40,12 +43,12 @@ impl Registry for RegistryService {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<raw::RegisterResponse>, Status> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::Register)).await?;
         let Outcome::Registered { instance, effect } = outcome else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         Ok(Response::new(raw::RegisterResponse {
             header: header.encoded(),
             renew_after: renew_after(&instance),
-            instance: encoded(&instance),
+            instance: encoded_uncached(&instance),
             outcome: registered_to_proto(effect).into(),
         }))
     }
@@ -57,12 +60,12 @@ impl Registry for RegistryService {
         let deadline = deadline(request.metadata());
         let batch = check_write(WriteRequest::BatchRegister(request.into_inner()))?;
         let Command::BatchRegister(BatchRegister { instances, .. }) = &batch.request.command else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         let ids = instances.iter().map(|spec| spec.key.id.as_str().to_owned()).collect();
         let (header, outcome) = propose(&self.node, batch, deadline).await?;
         let Outcome::BatchRegistered { changed } = outcome else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::BatchRegisterResponse {
             header: Some(header.to_proto()),
@@ -74,12 +77,12 @@ impl Registry for RegistryService {
     async fn update(&self, request: Request<v1::UpdateRequest>) -> Result<Response<raw::UpdateResponse>, Status> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::Update)).await?;
         let Outcome::Updated { instance, changed } = outcome else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         let instance = instance.ok_or_else(|| error_status(NodeError::OutcomeForgotten, CallKind::Write))?;
         Ok(Response::new(raw::UpdateResponse {
             header: header.encoded(),
-            instance: encoded(&instance),
+            instance: encoded_uncached(&instance),
             changed,
         }))
     }
@@ -90,7 +93,7 @@ impl Registry for RegistryService {
     ) -> Result<Response<v1::DeregisterResponse>, Status> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::Deregister)).await?;
         let Outcome::Deregistered { existed } = outcome else {
-            return Err(mismatched());
+            return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::DeregisterResponse {
             header: Some(header.to_proto()),
@@ -100,10 +103,10 @@ impl Registry for RegistryService {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<raw::GetResponse>, Status> {
         let deadline = deadline(request.metadata());
-        let get = request::get(request.into_inner()).map_err(bad_read)?;
-        let read = read(&self.node, get.read, deadline).await?;
-        let Some(instance) = read.state.instance(&get.key) else {
-            return Err(no_instance(get.key, read.state.revision()));
+        let (key, options) = request::get(request.into_inner()).map_err(bad_read)?;
+        let read = read(&self.node, options, deadline).await?;
+        let Some(instance) = read.state.instance(&key) else {
+            return Err(no_instance(key, read.state.revision()));
         };
         Ok(Response::new(raw::GetResponse {
             header: header(&self.node, read.state.revision(), Freshness::of(&read)).encoded(),
@@ -150,4 +153,37 @@ impl Registry for RegistryService {
 
 fn renew_after(instance: &Instance) -> Option<prost_types::Duration> {
     instance.lease.map(|(_, ttl)| duration_to_proto(ttl.renew_after()))
+}
+
+/// Checks a write and proposes it. Returns the header of the response, and the outcome.
+pub(super) fn write(
+    node: &Node,
+    request: Request<WriteRequest>,
+) -> impl Future<Output = Result<(Header<'_>, Outcome), Status>> {
+    let deadline = deadline(request.metadata());
+    // The request is checked here, so that the future needn't hold it.
+    let write = check_write(request.into_inner());
+    async move { propose(node, write?, deadline).await }
+}
+
+fn check_write(request: WriteRequest) -> Result<Write, Status> {
+    Write::new(request, random_id).map_err(bad_write)
+}
+
+async fn propose(node: &Node, write: Write, deadline: Instant) -> Result<(Header<'_>, Outcome), Status> {
+    let written = node.write(write, deadline).await;
+    let (revision, outcome) = written.map_err(|error| error_status(error, CallKind::Write))?;
+    Ok((header(node, revision, Freshness::Linearizable), outcome))
+}
+
+/// Returns 16 random hex digits.
+fn random_id() -> InstanceId {
+    let text = format!("{:016x}", rand::rng().random::<u64>());
+    InstanceId::parse(&text).expect("hex digits are a valid id")
+}
+
+/// Returns the error for an outcome that doesn't belong to the command. Only a bug in Roster can cause it.
+pub(super) fn unexpected_outcome() -> Status {
+    tracing::error!("outcome does not match the command");
+    error_status(NodeError::OutcomeUnknown, CallKind::Write)
 }

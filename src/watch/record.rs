@@ -117,7 +117,7 @@ mod tests {
     fn size_is_estimated_before_encoding() {
         let mut spec = sample::spec("web", "a", "z1");
         let lean = instance_bytes(&sample::instance(spec.clone(), 1));
-        spec.metadata.insert("key", "v".repeat(1000));
+        spec.metadata = [("key", "v".repeat(1000))].into_iter().collect();
         let fat = instance_bytes(&sample::instance(spec, 1));
         assert!((fat - lean).abs_diff(1003) < 16, "{lean} {fat}");
     }
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn removal_is_small_in_queue_but_not_in_history() {
         let mut spec = sample::spec("web", "a", "z1");
-        spec.metadata.insert("key", "v".repeat(1000));
+        spec.metadata = [("key", "v".repeat(1000))].into_iter().collect();
         let removal = Change {
             revision: Revision(8),
             before: Some(Arc::new(sample::instance(spec, 1))),

@@ -36,8 +36,8 @@ pub(super) fn spec(service: &str, id: &str, zone: &str) -> InstanceSpec {
         region: Default::default(),
         zone: zone.into(),
         version: Default::default(),
-        tags: Tags::new(),
-        metadata: Metadata::new(),
+        tags: Tags::default(),
+        metadata: Metadata::default(),
         status: Status::Up,
         incarnation: Incarnation(0),
     }

@@ -13,7 +13,7 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-/// The initial size of the buffer in bytes. The responses of most calls fit.
+/// The initial size of a buffer. The requests and responses of most calls fit.
 const FIRST_BYTES: usize = 1024;
 /// The minimum growth of the buffer in bytes. If a response doesn't fit, more responses probably follow on the stream.
 const GROWTH_BYTES: usize = 4 * 1024;
@@ -47,7 +47,7 @@ where
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::default()
+        ProstDecoder::new(BufferSettings::new(FIRST_BYTES, YIELD_BYTES))
     }
 }
 

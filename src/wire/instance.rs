@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, sync::OnceLock};
 
 use bytes::Bytes;
-use prost::Message as _;
+use prost::{Message as _, encoding::decode_varint};
 
 use super::{
     DecodeError,
     field::{Fields, Path, text_problem},
-    record_bytes::{change_bytes, put_bytes, record_in_put},
-    time::timestamp_from_proto,
+    time::{timestamp_from_proto, timestamp_to_proto},
     v1,
+    writer::Writer,
 };
 use crate::model::{
     Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Namespace, Port, Revision,
@@ -20,6 +20,11 @@ use crate::model::{
         PORTS_MAX, RECORD_MAX_BYTES, TAG_MAX_BYTES, TAGS_MAX, WEIGHT_DEFAULT, WEIGHT_MAX,
     },
 };
+
+/// The maximum size of a change without the owner's fields of its record: lease, revisions and timestamps.
+const OUTPUT_BYTES: usize = 96;
+/// The offset of the record's length in an encoded change. The change's kind and the record's tag precede it.
+const RECORD_LENGTH_OFFSET: usize = 3;
 
 /// Converts a key to a message.
 #[must_use]
@@ -66,18 +71,13 @@ pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
 /// readers.
 #[must_use]
 pub fn encoded_put(instance: &Instance) -> Bytes {
-    instance.encoded.get_or_init(|| put_bytes(instance)).clone()
-}
-
-/// Fills the record's cache for [`encoded_put`] and [`encoded`].
-pub fn encode(instance: &Instance) {
-    instance.encoded.get_or_init(|| put_bytes(instance));
+    cached_put(instance).clone()
 }
 
 /// Returns an encoded change that puts a record at a revision other than its `mod_revision`.
 #[must_use]
 pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
-    change_bytes(&encoded(instance), revision)
+    encode_put(instance, revision)
 }
 
 /// Returns an encoded change that removes a record.
@@ -96,27 +96,35 @@ pub fn encoded_removal(key: &InstanceKey, reason: v1::change::Reason, revision: 
 /// Returns an encoded record. Its bytes are a part of those that [`encoded_put`] returns.
 #[must_use]
 pub fn encoded(instance: &Instance) -> Bytes {
-    record_in_put(instance.encoded.get_or_init(|| put_bytes(instance)))
+    let put = cached_put(instance);
+    let mut rest = &put[RECORD_LENGTH_OFFSET..];
+    let length = decode_varint(&mut rest).expect("the change contains the length of its record");
+    put.slice_ref(&rest[..usize::try_from(length).expect("the record is shorter than the change")])
 }
 
-/// Returns an encoded record without filling its cache.
-pub(crate) fn encoded_uncached(instance: &Instance) -> Bytes {
-    match instance.encoded.get() {
-        Some(put) => record_in_put(put),
-        None => record_in_put(&put_bytes(instance)),
-    }
+/// Encodes a record without caching the bytes. Responses to writes use this, so that a record takes no extra memory
+/// until it is listed or watched.
+#[must_use]
+pub fn encoded_uncached(instance: &Instance) -> Bytes {
+    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OUTPUT_BYTES);
+    Writer(&mut bytes).instance(instance);
+    bytes.into()
 }
 
-/// Decodes a record and caches its encoding.
-///
-/// # Errors
-/// The bytes are malformed, or the model can't represent a value.
-pub fn instance_from_bytes(bytes: &Bytes) -> Result<Instance, DecodeError> {
-    let instance = instance_from_proto(v1::Instance::decode(bytes.clone())?)?;
-    Ok(Instance {
-        encoded: OnceLock::from(change_bytes(bytes, instance.mod_revision)),
-        ..instance
-    })
+fn cached_put(instance: &Instance) -> &Bytes {
+    instance
+        .encoded
+        .get_or_init(|| encode_put(instance, instance.mod_revision))
+}
+
+fn encode_put(instance: &Instance, revision: Revision) -> Bytes {
+    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OUTPUT_BYTES);
+    let mut change = Writer(&mut bytes);
+    change.enumeration(1, v1::change::Kind::Put.into());
+    change.message(2, |record| record.instance(instance));
+    change.number(5, revision.0);
+    // The bytes may live as long as the record, so copy them to an allocation of the exact size.
+    Bytes::copy_from_slice(&bytes)
 }
 
 /// Reads a record that a node has written.
@@ -144,6 +152,18 @@ impl Fields {
             Some(default)
         } else {
             self.accept(path, Namespace::parse(text))
+        }
+    }
+
+    /// Reads the fields `namespace` and `all_namespaces` of the message at `path`. The inner `None` means all.
+    pub(crate) fn namespaces(&mut self, path: &Path<'_>, namespace: &str, all: bool) -> Option<Option<Namespace>> {
+        match (all, namespace) {
+            (false, _) => self.namespace(&path.field("namespace"), namespace).map(Some),
+            (true, "") => Some(None),
+            (true, _) => self.reject(
+                &path.field("all_namespaces"),
+                "must not be set together with a namespace",
+            ),
         }
     }
 
@@ -231,7 +251,7 @@ impl Fields {
             zone: zone?.into(),
             version: version?.into(),
             tags: tags?,
-            metadata: metadata?.into(),
+            metadata: metadata?.into_iter().collect(),
             status: status?.unwrap_or_default(),
             incarnation: Incarnation(incarnation?),
         };
@@ -328,5 +348,137 @@ fn metadata_key_problem(key: &str) -> Option<String> {
         Some("has a control character in its key".into())
     } else {
         None
+    }
+}
+
+impl Writer<'_> {
+    /// Writes the owner's fields of a `roster.v1.Instance`.
+    fn spec(&mut self, spec: &InstanceSpec) {
+        let InstanceSpec {
+            key,
+            address,
+            ports,
+            weight,
+            region,
+            zone,
+            version,
+            tags,
+            metadata,
+            status,
+            incarnation,
+        } = spec;
+        self.message(1, |message| message.key(key));
+        self.text(2, address);
+        for port in ports {
+            self.message(3, |message| message.port(port));
+        }
+        self.number_or_zero(4, (*weight).into());
+        self.text(5, region);
+        self.text(6, zone);
+        self.text(7, version);
+        for tag in tags.iter() {
+            self.block(8, tag.as_bytes());
+        }
+        for (key, value) in metadata.iter() {
+            self.message(9, |entry| {
+                entry.text(1, key);
+                entry.text(2, value);
+            });
+        }
+        self.enumeration(10, status_to_proto(*status).into());
+        self.number(11, incarnation.0);
+    }
+
+    fn key(&mut self, key: &InstanceKey) {
+        let KeyParts { namespace, service, id } = &**key;
+        self.text(1, namespace.as_str());
+        self.text(2, service.as_str());
+        self.text(3, id.as_str());
+    }
+
+    fn port(&mut self, port: &Port) {
+        let Port {
+            name,
+            number,
+            protocol,
+            address,
+        } = port;
+        self.text(1, name);
+        self.number(2, (*number).into());
+        self.text(3, protocol);
+        self.text(4, address);
+    }
+
+    /// Writes all fields of a `roster.v1.Instance`.
+    pub(super) fn instance(&mut self, instance: &Instance) {
+        let Instance {
+            spec,
+            lease,
+            create_revision,
+            mod_revision,
+            registered_at_ms,
+            updated_at_ms,
+            encoded: _,
+        } = instance;
+        self.spec(spec);
+        if let Some((lease_id, ttl)) = lease {
+            self.number(20, lease_id.0);
+            self.duration(21, ttl.as_duration());
+        }
+        self.number(22, create_revision.0);
+        self.number(23, mod_revision.0);
+        for (tag, unix_ms) in [(24, *registered_at_ms), (25, *updated_at_ms)] {
+            let instant = timestamp_to_proto(unix_ms);
+            self.message(tag, |time| time.seconds_and_nanos(instant.seconds, instant.nanos));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{Incarnation, InstanceId, Metadata, Namespace, ServiceName, Status, Tags, Text};
+
+    #[test]
+    fn encoded_bytes_matches_encoded_length() {
+        let key = InstanceKey::new(
+            Namespace::default(),
+            ServiceName::parse("api").unwrap(),
+            InstanceId::parse("a").unwrap(),
+        );
+        let small = InstanceSpec {
+            key,
+            address: Text::new(),
+            ports: Box::default(),
+            weight: 0,
+            region: Text::new(),
+            zone: Text::new(),
+            version: Text::new(),
+            tags: Tags::default(),
+            metadata: Metadata::default(),
+            status: Status::Up,
+            incarnation: Incarnation(0),
+        };
+        let port = |number| Port {
+            name: "http".into(),
+            number,
+            protocol: Text::new(),
+            address: "::1".into(),
+        };
+        let large = InstanceSpec {
+            address: "10.0.0.1".into(),
+            ports: [port(1), port(65_535)].into(),
+            weight: 65_535,
+            version: "x".repeat(300).into(),
+            tags: (0..20).map(|n| format!("tag-{n}")).collect(),
+            metadata: (0..20).map(|n| (format!("k{n}"), "v".repeat(n * 40))).collect(),
+            incarnation: Incarnation(1 << 40),
+            ..small.clone()
+        };
+        for spec in [small, large] {
+            let mut bytes = Vec::new();
+            Writer(&mut bytes).spec(&spec);
+            assert_eq!(spec.encoded_bytes(), bytes.len());
+        }
     }
 }

@@ -4,7 +4,7 @@ use super::{
     DecodeError,
     deltas::{ids_from_deltas, ids_to_deltas},
     internal,
-    request::Write,
+    request::{Write, decode_request},
 };
 use crate::{
     model::{LeaseId, LeaseTime},
@@ -54,7 +54,7 @@ pub fn entry_from_proto(entry: internal::Entry) -> Result<Entry, DecodeError> {
     } = entry;
     let mut requests = Vec::with_capacity(commands.len());
     for command in commands {
-        requests.push(*Write::decode(command)?.request);
+        requests.push(decode_request(command)?);
     }
     Ok(Entry {
         stamp: LeaseTime(stamp_ns),

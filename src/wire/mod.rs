@@ -14,7 +14,7 @@
 //! | [`page_token`] | positions in a list to and from opaque text |
 //! | [`log`], [`snapshot`], [`reply`], [`deltas`] | log records, snapshots and messages between nodes |
 //! | [`settings`] | replicated settings |
-//! | `record_bytes` | records to bytes, without an intermediate message |
+//! | `writer` | fields to bytes, without an intermediate message |
 
 pub mod codec;
 pub mod decode;
@@ -26,7 +26,6 @@ pub mod lease;
 pub mod log;
 pub mod member;
 pub mod page_token;
-mod record_bytes;
 mod remembered_request;
 pub mod reply;
 pub mod request;
@@ -34,6 +33,7 @@ pub mod selector;
 pub mod settings;
 pub mod snapshot;
 pub mod time;
+mod writer;
 
 pub use decode::{DecodeError, decode_known};
 pub use error::{ApiError, Reason, WriteOutcome};

@@ -3,12 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use prost::Message as _;
 
 use super::{
     DecodeError,
     decode::unset,
     field::{Fields, Path},
-    instance::{encoded, instance_from_bytes, key_to_proto},
+    instance::{encoded_uncached, instance_from_proto, key_to_proto},
     internal::{self, invalid_field::Problem},
     settings::settings_to_proto,
     v1,
@@ -25,14 +26,14 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
     let CommandReply { revision, result } = reply;
     let result = match result {
         Ok(Outcome::Registered { instance, effect }) => Proto::Registered(internal::Registered {
-            instance: encoded(instance),
+            instance: encoded_uncached(instance),
             outcome: registered_to_proto(*effect).into(),
         }),
         Ok(Outcome::BatchRegistered { changed }) => {
             Proto::BatchRegistered(internal::BatchRegistered { changed: *changed })
         }
         Ok(Outcome::Updated { instance, changed }) => Proto::Updated(internal::Updated {
-            instance: instance.as_deref().map(encoded).unwrap_or_default(),
+            instance: instance.as_deref().map(encoded_uncached).unwrap_or_default(),
             changed: *changed,
         }),
         Ok(Outcome::Deregistered { existed }) => Proto::Deregistered(internal::Deregistered { existed: *existed }),
@@ -275,7 +276,7 @@ pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<Re
 }
 
 fn record(instance: &Bytes) -> Result<Arc<Instance>, DecodeError> {
-    instance_from_bytes(instance).map(Arc::new)
+    instance_from_proto(v1::Instance::decode(&instance[..])?).map(Arc::new)
 }
 
 fn key(key: Option<v1::InstanceKey>) -> Result<InstanceKey, DecodeError> {

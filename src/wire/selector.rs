@@ -78,16 +78,7 @@ impl Fields {
             serving,
             matches,
         } = self.required(path, selector)?;
-        let namespace = if !all_namespaces {
-            self.namespace(&path.field("namespace"), &namespace).map(Some)
-        } else if namespace.is_empty() {
-            Some(None)
-        } else {
-            self.reject(
-                &path.field("all_namespaces"),
-                "must not be set together with a namespace",
-            )
-        };
+        let namespace = self.namespaces(path, &namespace, all_namespaces);
         let scope = self.scope(path, scope);
         let matches = self.matches(&path.field("matches"), matches);
         Some(Selector {

@@ -9,28 +9,27 @@
 //! checksum.
 
 use std::{
-    io::{self, Read, Write},
+    io::{self, Read},
     sync::Arc,
 };
 
-use prost::{
-    Message as _,
-    encoding::{WireType, encode_key, encode_varint, encoded_len_varint, key_len},
-};
+use prost::Message as _;
+use sha2::{Digest as _, Sha256};
 
 use super::{
     DecodeError,
     decode::unset,
     decode_known,
     field::{Fields, Path},
-    instance::{encoded_uncached, instance_from_proto, instance_to_proto, key_to_proto},
+    instance::{instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     remembered_request::{request_item_from_proto, request_item_to_proto},
     settings::{format_from_proto, format_to_proto},
+    writer::Writer,
 };
 use crate::{
     model::{Incarnation, LeaseId, LeaseTime, Revision, Ttl},
-    registry::{Settings, SnapshotItem},
+    registry::{Settings, SnapshotItem, State},
 };
 
 /// The maximum length of an item. It is several times the size of the largest record, so that limits can increase.
@@ -155,32 +154,31 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             incarnation: Incarnation(incarnation),
             until: LeaseTime(until_ns),
         },
-        Some(Item::Request(request)) => SnapshotItem::Request(Arc::new(request_item_from_proto(request)?)),
+        Some(Item::Request(request)) => SnapshotItem::Request(request_item_from_proto(request)?),
     };
     Ok(item)
 }
 
-/// Writes an item with its length prefix.
-///
-/// # Errors
-/// The writer failed.
-pub fn write_item(out: &mut impl Write, item: &SnapshotItem) -> io::Result<()> {
-    // Most records have been encoded for readers already, so wrap their bytes instead of encoding them again.
-    let SnapshotItem::Instance(instance) = item else {
-        return out.write_all(&item_to_proto(item).encode_length_delimited_to_vec());
-    };
-    let record = encoded_uncached(instance);
-    let length = |tag: u32, bytes: usize| key_len(tag) + encoded_len_varint(bytes as u64) + bytes;
-    let inner = length(INSTANCE_ITEM_INSTANCE_TAG, record.len());
-    let outer = length(ITEM_INSTANCE_TAG, inner);
-    let mut head = Vec::with_capacity(16);
-    encode_varint(outer as u64, &mut head);
-    encode_key(ITEM_INSTANCE_TAG, WireType::LengthDelimited, &mut head);
-    encode_varint(inner as u64, &mut head);
-    encode_key(INSTANCE_ITEM_INSTANCE_TAG, WireType::LengthDelimited, &mut head);
-    encode_varint(record.len() as u64, &mut head);
-    out.write_all(&head)?;
-    out.write_all(&record)
+/// Appends an item with its length prefix to `out`.
+pub fn write_item(out: &mut Vec<u8>, item: &SnapshotItem) {
+    Writer(out).length_prefixed(|message| match item {
+        SnapshotItem::Instance(instance) => message.message(ITEM_INSTANCE_TAG, |item| {
+            item.message(INSTANCE_ITEM_INSTANCE_TAG, |record| record.instance(instance));
+        }),
+        other => item_to_proto(other).encode_raw(message.0),
+    });
+}
+
+/// Returns the SHA-256 hash of a state's snapshot items. Equal states have equal hashes.
+#[must_use]
+pub fn state_hash(state: &State) -> [u8; 32] {
+    let (mut hasher, mut bytes) = (Sha256::new(), Vec::new());
+    for item in state.items() {
+        bytes.clear();
+        write_item(&mut bytes, &item);
+        hasher.update(&bytes);
+    }
+    hasher.finalize().into()
 }
 
 /// Reads the items of a snapshot's body. Stops after the first error.

@@ -21,7 +21,7 @@ use roster::{
     },
     wire::{
         ApiError, DecodeError, Reason, WriteOutcome, instance, log, member,
-        page_token::{After, PageToken},
+        page_token::PageToken,
         raw, reply,
         request::{self, Write, WriteRequest},
         selector, snapshot, v1,
@@ -103,7 +103,8 @@ prop_compose! {
         let incarnation = Incarnation(incarnation);
         InstanceSpec {
             key, address: address.into(), ports: ports.into(), weight, region: region.into(), zone: zone.into(),
-            version: version.into(), tags: tags.into(), metadata: metadata.into(), status, incarnation,
+            version: version.into(), tags: tags.into_iter().collect(), metadata: metadata.into_iter().collect(),
+            status, incarnation,
         }
     }
 }
@@ -201,13 +202,13 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
             first_outcome()
         )
             .prop_map(|(id, checksum, applied_at, revision, outcome)| {
-                SnapshotItem::Request(Arc::new(RememberedRequest {
+                SnapshotItem::Request(RememberedRequest {
                     id: RequestId(id),
                     checksum,
                     applied_at: LeaseTime(applied_at),
                     revision: Revision(revision),
                     outcome,
-                }))
+                })
             }),
     ]
 }
@@ -416,7 +417,7 @@ proptest! {
             if let (SnapshotItem::Instance(record), true) = (item, encode_first) {
                 let _kept = instance::encoded(record);
             }
-            snapshot::write_item(&mut body, item).unwrap();
+            snapshot::write_item(&mut body, item);
         }
         let read: Result<Vec<_>, _> = snapshot::ItemReader::new(body.as_slice()).collect();
         prop_assert_eq!(read.unwrap(), items);
@@ -425,7 +426,7 @@ proptest! {
     #[test]
     fn direct_item_encoding_equals_message(item in snapshot_item()) {
         let mut framed = Vec::new();
-        snapshot::write_item(&mut framed, &item).unwrap();
+        snapshot::write_item(&mut framed, &item);
         prop_assert_eq!(framed, snapshot::item_to_proto(&item).encode_length_delimited_to_vec());
     }
 
@@ -433,7 +434,7 @@ proptest! {
     fn truncated_snapshot_ends_with_an_error(items in collection::vec(snapshot_item(), 1..4), at: prop::sample::Index) {
         let (mut body, mut ends) = (Vec::new(), vec![0]);
         for item in &items {
-            snapshot::write_item(&mut body, item).unwrap();
+            snapshot::write_item(&mut body, item);
             ends.push(body.len());
         }
         let cut = at.index(body.len());
@@ -474,7 +475,7 @@ proptest! {
     #[test]
     fn selectors_round_trip(wanted in any_selector()) {
         let sent = v1::ListRequest { selector: Some(selector::selector_to_proto(&wanted)), ..Default::default() };
-        prop_assert_eq!(request::list(sent).unwrap().selector, wanted);
+        prop_assert_eq!(request::list(sent).unwrap().0, wanted);
     }
 
     #[test]
@@ -488,7 +489,7 @@ proptest! {
     #[test]
     fn arbitrary_page_tokens_round_trip(key in key(), node: u64, pin_id: u64, revision: u64, request: u32) {
         let token = PageToken {
-            cluster_id: ClusterId::new(u64::from(request) + 1).unwrap(), node_id: NodeId(node), pin_id, revision: Revision(revision), request, after: After::Instance(key),
+            cluster_id: ClusterId::new(u64::from(request) + 1).unwrap(), node_id: NodeId(node), pin_id, revision: Revision(revision), request_hash: request, after: key,
         };
         prop_assert_eq!(PageToken::decode(&token.encode()).unwrap(), token);
     }

@@ -12,6 +12,7 @@ use roster::{
     registry::{Command, Deregister, Entry, Outcome, Register, RegisterEffect},
 };
 
+use crate::support::invariants::assert_invariants;
 use crate::support::{
     cluster::{Cluster, lease_seconds, seconds},
     key, spec,
@@ -295,7 +296,7 @@ impl ScriptRunner {
 impl goldenscript::Runner for ScriptRunner {
     fn run(&mut self, command: &goldenscript::Command) -> Result<String, Failure> {
         let text = self.command(command)?;
-        self.cluster.registry.state().check_invariants()?;
+        assert_invariants(self.cluster.registry.state());
         Ok(text)
     }
 }

@@ -15,6 +15,7 @@ use roster::{
     },
 };
 
+use crate::support::invariants::assert_invariants;
 use crate::support::{
     entries::{any_entries, registry, tight},
     naive::NaiveModel,
@@ -54,7 +55,7 @@ fn items(state: &State) -> Vec<SnapshotItem> {
 fn restored(state: &State) -> State {
     let items: Vec<Result<SnapshotItem, InvalidSnapshot>> = state.items().map(Ok).collect();
     let restored = State::from_items(items.into_iter()).expect("snapshot of a valid state");
-    assert_eq!(restored.check_invariants(), Ok(()));
+    assert_invariants(&restored);
     restored
 }
 
@@ -217,7 +218,7 @@ proptest! {
         for entry in &entries {
             let before = registry.state().revision();
             let applied = registry.apply(entry);
-            prop_assert_eq!(registry.state().check_invariants(), Ok(()));
+            assert_invariants(registry.state());
             check_order(before, entry, &applied);
             replay(&mut watched, &applied.changes);
             prop_assert_eq!(&without_problems(applied), &naive.apply(entry));
@@ -264,7 +265,7 @@ proptest! {
         }
         let (older, its_items) = held.expect("`at` is the index of an entry");
         prop_assert_eq!(items(&older), its_items);
-        prop_assert_eq!(older.check_invariants(), Ok(()));
+        assert_invariants(&older);
         let changes = registry.state().changes_since(&older);
         let mut caught_up = view(&older);
         replay(&mut caught_up, &changes);
@@ -319,7 +320,7 @@ proptest! {
         let read = State::from_items(items.into_iter().map(Ok::<_, InvalidSnapshot>));
         prop_assert!(!twice || read.is_err());
         if let Ok(state) = read {
-            prop_assert_eq!(state.check_invariants(), Ok(()));
+            assert_invariants(&state);
         }
     }
 }

@@ -137,7 +137,7 @@ fn selector(scope: v1::selector::Scope) -> Selector {
         }),
         ..Default::default()
     };
-    request::list(request).expect("the request is valid").selector
+    request::list(request).expect("the request is valid").0
 }
 
 fn service(number: usize) -> Selector {

@@ -108,7 +108,7 @@ fn serving_and_matches_exclude_other_instances() {
     down.status = Status::Down;
     harness.register(down, Hold::Permanent).unwrap();
     let mut tagged = spec("a/web/2");
-    tagged.tags.insert("blue");
+    tagged.tags = ["blue"].into_iter().collect();
     harness.register(tagged, Hold::Permanent).unwrap();
     let mut web = selector(Some("a"), services(&["web"]));
     web.serving = true;

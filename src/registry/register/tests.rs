@@ -136,13 +136,13 @@ fn smaller_incarnation_is_rejected() {
     harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
     for late in [6, 0] {
         harness.now_ms += 1;
-        let refused = Rejection::Fenced {
+        let fence = Rejection::Fenced {
             key: key("api/a"),
             current: Incarnation(7),
         };
         assert_eq!(
             harness.register(spec_with_incarnation("api/a", late), own(5)),
-            Err(refused)
+            Err(fence)
         );
     }
     assert_eq!(harness.revision(), Revision(1));
@@ -234,8 +234,8 @@ fn register_requires_an_existing_shared_lease() {
     assert_eq!(missing, Err(Rejection::LeaseNotFound(LeaseId(9))));
     harness.register(spec("api/a"), own(5)).unwrap();
     for name in ["api/a", "api/b"] {
-        let refused = harness.register(spec(name), shared(LeaseId(1)));
-        assert!(matches!(refused, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
+        let fence = harness.register(spec(name), shared(LeaseId(1)));
+        assert!(matches!(fence, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests that a state round-trips through snapshot items, and that inconsistent items are rejected.
 
 use super::*;
+use crate::registry::invariants::assert_invariants;
 use crate::{
     model::{Hold, RequestId},
     registry::{
@@ -96,7 +97,7 @@ fn state_is_restored_from_its_items() {
     ];
     assert_eq!(kinds, order);
     let state = read(items.clone()).unwrap();
-    assert_eq!(state.check_invariants(), Ok(()));
+    assert_invariants(&state);
     assert_eq!(state.items().collect::<Vec<_>>(), items);
 }
 
@@ -230,7 +231,7 @@ fn expect_problem(items: Vec<SnapshotItem>, problem: &str) {
         Err(InvalidSnapshot(found)) => assert!(!problem.is_empty() && found.contains(problem), "{found}\n{shown}"),
         Ok(state) => {
             assert_eq!(problem, "", "{shown}");
-            assert_eq!(state.check_invariants(), Ok(()));
+            assert_invariants(&state);
         }
     }
 }

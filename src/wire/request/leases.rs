@@ -1,73 +1,13 @@
-//! The requests GetLease, ListLeases and Renew.
+//! Validates renewals and lease ids.
 
-use super::reads::{Page, ReadOptions};
 use crate::{
     model::{LeaseId, limits::RENEWAL_IDS_MAX},
     wire::{
         FieldErrors,
         field::{Fields, Path},
-        page_token::{After, request_hash},
         v1,
     },
 };
-
-/// A request for a lease and a page of its instances.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GetLease {
-    /// The id of the lease.
-    pub lease_id: LeaseId,
-    /// The consistency of the read.
-    pub read: ReadOptions,
-    /// The page. The `after` of its token is an [`After::LeaseInstance`].
-    pub page: Page,
-}
-
-/// Parses a GetLease request.
-///
-/// # Errors
-/// Lists all violations.
-pub fn get_lease(request: &v1::GetLeaseRequest) -> Result<GetLease, FieldErrors> {
-    Fields::check(|fields| {
-        let lease_id = fields.lease_id(&Path::Root.field("lease_id"), request.lease_id);
-        let read = fields.read_options(request.read);
-        let request_hash = request_hash("lease", &request.lease_id.to_be_bytes());
-        let page = fields.page(request.page_size, &request.page_token, request_hash, |after| {
-            matches!(after, After::LeaseInstance(_))
-        });
-        Some(GetLease {
-            lease_id: lease_id?,
-            read: read?,
-            page: page?,
-        })
-    })
-}
-
-/// A request for a page of leases.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ListLeases {
-    /// The consistency of the read.
-    pub read: ReadOptions,
-    /// The page. The `after` of its token is an [`After::Lease`].
-    pub page: Page,
-}
-
-/// Parses a ListLeases request.
-///
-/// # Errors
-/// Lists all violations.
-pub fn list_leases(request: &v1::ListLeasesRequest) -> Result<ListLeases, FieldErrors> {
-    Fields::check(|fields| {
-        let read = fields.read_options(request.read);
-        let request_hash = request_hash("leases", &[]);
-        let page = fields.page(request.page_size, &request.page_token, request_hash, |after| {
-            matches!(after, After::Lease(_))
-        });
-        Some(ListLeases {
-            read: read?,
-            page: page?,
-        })
-    })
-}
 
 /// A request to renew leases.
 #[derive(Clone, Debug, PartialEq, Eq)]

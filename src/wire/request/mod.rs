@@ -3,22 +3,18 @@
 //! These functions enforce all of [`crate::model::limits`] that a single request can exceed, and no later code checks
 //! them again. Whatever depends on the state, such as whether a lease exists, is checked by the registry.
 
-mod cluster;
 mod leases;
 mod reads;
 mod watches;
 mod writes;
 
-pub use cluster::{get_settings, get_state_hash};
-pub use leases::{GetLease, ListLeases, Renew, get_lease, list_leases, renew};
-pub use reads::{
-    Consistency, Get, List, ListNamespaces, ListServices, Page, ReadOptions, get, list, list_namespaces, list_services,
-};
+pub use leases::*;
+pub use reads::*;
 pub use watches::{
     MAX_AGE_DEFAULT, MAX_AGE_MIN, PROGRESS_DEFAULT, PROGRESS_MAX, PROGRESS_MIN, Watch, WatchMany, WatchStart, watch,
     watch_many,
 };
-pub use writes::{Write, WriteRequest};
+pub use writes::*;
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! The requests Get, List, ListServices and ListNamespaces, and the options that all reads share.
+//! Validates read requests. Each function returns the checked values, or all violations.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use prost::Message as _;
 
 use crate::{
     model::{
-        InstanceKey, Namespace, Revision, Selector,
+        InstanceKey, LeaseId, LogIndex, Namespace, Revision, Selector, ServiceKey,
         limits::{PAGE_DEFAULT, PAGE_MAX},
     },
     wire::{
         FieldErrors,
         field::{Fields, Path},
-        page_token::{After, PageToken, request_hash},
+        page_token::{Cursor, PageToken, request_hash},
         selector::selector_to_proto,
         v1,
     },
@@ -49,143 +49,80 @@ impl Default for ReadOptions {
     }
 }
 
-/// A page of a list.
+/// A request for one page of a list whose elements are sorted by `C`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct PageRequest<C> {
+    /// The consistency of the read.
+    pub read: ReadOptions,
     /// The maximum number of elements.
     pub size: usize,
-    /// The token of the page. `None` for the first page.
-    pub token: Option<PageToken>,
+    /// The token of the page, or `None` for the first page.
+    pub token: Option<PageToken<C>>,
     /// The request hash that all page tokens of this list contain.
-    pub request: u32,
+    pub request_hash: u32,
 }
 
-/// A request for an instance.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Get {
-    /// The key of the instance.
-    pub key: InstanceKey,
-    /// The consistency of the read.
-    pub read: ReadOptions,
-}
+type Result<T> = std::result::Result<T, FieldErrors>;
 
-/// Parses a Get request.
-///
-/// # Errors
-/// Lists all violations.
-pub fn get(request: v1::GetRequest) -> Result<Get, FieldErrors> {
+/// Validates a Get request.
+pub fn get(request: v1::GetRequest) -> Result<(InstanceKey, ReadOptions)> {
     Fields::check(|fields| {
         let key = fields.key(&Path::Root.field("key"), request.key);
-        let read = fields.read_options(request.read);
-        Some(Get { key: key?, read: read? })
+        key.zip(fields.read_options(request.read))
     })
 }
 
-/// A request for a page of instances.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct List {
-    /// Selects the instances.
-    pub selector: Selector,
-    /// The consistency of the read.
-    pub read: ReadOptions,
-    /// The page. The `after` of its token is an [`After::Instance`].
-    pub page: Page,
-}
-
-/// Parses a List request.
-///
-/// # Errors
-/// Lists all violations.
-pub fn list(request: v1::ListRequest) -> Result<List, FieldErrors> {
+/// Validates a List request.
+pub fn list(request: v1::ListRequest) -> Result<(Selector, PageRequest<InstanceKey>)> {
     Fields::check(|fields| {
         let selector = fields.selector(&Path::Root.field("selector"), request.selector);
-        let asked = selector
-            .as_ref()
-            .map(|selector| selector_to_proto(selector).encode_to_vec())
-            .unwrap_or_default();
-        let read = fields.read_options(request.read);
-        let page = fields.page(
-            request.page_size,
-            &request.page_token,
-            request_hash("instances", &asked),
-            |after| matches!(after, After::Instance(_)),
-        );
-        Some(List {
-            selector: selector?,
-            read: read?,
-            page: page?,
-        })
+        let canonical = selector.as_ref().map(selector_to_proto).unwrap_or_default();
+        let hash = request_hash("instances", &canonical.encode_to_vec());
+        selector.zip(fields.page(request.read, request.page_size, &request.page_token, hash))
     })
 }
 
-/// A request for a page of services.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ListServices {
-    /// The namespace of the services. `None` means all namespaces.
-    pub namespace: Option<Namespace>,
-    /// The consistency of the read.
-    pub read: ReadOptions,
-    /// The page. The `after` of its token is an [`After::Service`].
-    pub page: Page,
-}
-
-/// Parses a ListServices request.
-///
-/// # Errors
-/// Lists all violations.
-pub fn list_services(request: &v1::ListServicesRequest) -> Result<ListServices, FieldErrors> {
+/// Validates a ListServices request. The namespace is `None` if the request is for all namespaces.
+pub fn list_services(request: &v1::ListServicesRequest) -> Result<(Option<Namespace>, PageRequest<ServiceKey>)> {
     Fields::check(|fields| {
-        let root = Path::Root;
-        let namespace = if !request.all_namespaces {
-            fields.namespace(&root.field("namespace"), &request.namespace).map(Some)
-        } else if request.namespace.is_empty() {
-            Some(None)
-        } else {
-            fields.reject(
-                &root.field("all_namespaces"),
-                "must not be set together with a namespace",
-            )
-        };
-        // A namespace can't have an empty name, so the hash for all namespaces is different from the others.
-        let asked = namespace.iter().flatten().next().map_or("", Namespace::as_str);
-        let request_hash = request_hash("services", asked.as_bytes());
-        let read = fields.read_options(request.read);
-        let page = fields.page(request.page_size, &request.page_token, request_hash, |after| {
-            matches!(after, After::Service(..))
-        });
-        Some(ListServices {
-            namespace: namespace?,
-            read: read?,
-            page: page?,
-        })
+        let namespace = fields.namespaces(&Path::Root, &request.namespace, request.all_namespaces);
+        // No namespace has an empty name, so it can stand for all of them.
+        let name = namespace.iter().flatten().next().map_or("", Namespace::as_str);
+        let hash = request_hash("services", name.as_bytes());
+        namespace.zip(fields.page(request.read, request.page_size, &request.page_token, hash))
     })
 }
 
-/// A request for a page of namespaces.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ListNamespaces {
-    /// The consistency of the read.
-    pub read: ReadOptions,
-    /// The page. The `after` of its token is an [`After::Namespace`].
-    pub page: Page,
+/// Validates a ListNamespaces request.
+pub fn list_namespaces(request: &v1::ListNamespacesRequest) -> Result<PageRequest<Namespace>> {
+    let hash = request_hash("namespaces", &[]);
+    Fields::check(|fields| fields.page(request.read, request.page_size, &request.page_token, hash))
 }
 
-/// Parses a ListNamespaces request.
-///
-/// # Errors
-/// Lists all violations.
-pub fn list_namespaces(request: &v1::ListNamespacesRequest) -> Result<ListNamespaces, FieldErrors> {
+/// Validates a GetLease request, which also lists the lease's instances.
+pub fn get_lease(request: &v1::GetLeaseRequest) -> Result<(LeaseId, PageRequest<InstanceKey>)> {
+    let hash = request_hash("lease", &request.lease_id.to_be_bytes());
     Fields::check(|fields| {
-        let read = fields.read_options(request.read);
-        let request_hash = request_hash("namespaces", &[]);
-        let page = fields.page(request.page_size, &request.page_token, request_hash, |after| {
-            matches!(after, After::Namespace(_))
-        });
-        Some(ListNamespaces {
-            read: read?,
-            page: page?,
-        })
+        let lease_id = fields.lease_id(&Path::Root.field("lease_id"), request.lease_id);
+        lease_id.zip(fields.page(request.read, request.page_size, &request.page_token, hash))
     })
+}
+
+/// Validates a ListLeases request.
+pub fn list_leases(request: &v1::ListLeasesRequest) -> Result<PageRequest<LeaseId>> {
+    let hash = request_hash("leases", &[]);
+    Fields::check(|fields| fields.page(request.read, request.page_size, &request.page_token, hash))
+}
+
+/// Validates a GetStateHash request. Returns the requested log index, or `None` for the last applied one.
+pub fn get_state_hash(request: &v1::GetStateHashRequest) -> Result<Option<LogIndex>> {
+    let index = Fields::check(|fields| fields.number(&Path::Root.field("at_index"), request.at_index))?;
+    Ok((index > 0).then_some(LogIndex(index)))
+}
+
+/// Validates a GetSettings request.
+pub fn get_settings(request: v1::GetSettingsRequest) -> Result<ReadOptions> {
+    Fields::check(|fields| fields.read_options(request.read))
 }
 
 impl Fields {
@@ -219,14 +156,15 @@ impl Fields {
         })
     }
 
-    pub(super) fn page(
+    fn page<C: Cursor>(
         &mut self,
+        read: Option<v1::ReadOptions>,
         size: i32,
         token: &str,
-        request: u32,
-        fits: impl FnOnce(&After) -> bool,
-    ) -> Option<Page> {
+        request_hash: u32,
+    ) -> Option<PageRequest<C>> {
         let root = Path::Root;
+        let read = self.read_options(read);
         let size = match usize::try_from(size) {
             Ok(0) => Some(PAGE_DEFAULT),
             Ok(size) if size <= PAGE_MAX => Some(size),
@@ -239,7 +177,7 @@ impl Fields {
         let token = match token {
             "" => Some(None),
             text => match self.accept(&path, PageToken::decode(text)) {
-                Some(token) if token.request == request && fits(&token.after) => Some(Some(token)),
+                Some(token) if token.request_hash == request_hash => Some(Some(token)),
                 Some(_) => self.reject(
                     &path,
                     "belongs to another request: only page_size may change between pages",
@@ -247,10 +185,11 @@ impl Fields {
                 None => None,
             },
         };
-        Some(Page {
+        Some(PageRequest {
+            read: read?,
             size: size?,
             token: token?,
-            request,
+            request_hash,
         })
     }
 }

@@ -431,7 +431,7 @@ fn read_options_are_checked() {
             key: instance().key,
             read,
         })
-        .map(|get| get.read)
+        .map(|(_, options)| options)
     };
     assert_eq!(read(0, None, 0), Ok(ReadOptions::default()));
     let stale = Consistency::Stale {
@@ -450,38 +450,38 @@ fn read_options_are_checked() {
 
 #[test]
 fn page_size_and_token_are_checked() {
-    use crate::wire::page_token::{After, PageToken};
+    use crate::wire::page_token::{PageToken, request_hash};
     let request = |page_size, page_token: &str, serving| v1::ListRequest {
         selector: Some(v1::Selector { serving, ..selector() }),
         page_size,
         page_token: page_token.into(),
         ..v1::ListRequest::default()
     };
-    assert_eq!(list(request(0, "", false)).unwrap().page.size, 500);
-    assert_eq!(list(request(5_000, "", false)).unwrap().page.size, 5_000);
+    assert_eq!(list(request(0, "", false)).unwrap().1.size, 500);
+    assert_eq!(list(request(5_000, "", false)).unwrap().1.size, 5_000);
     for size in [-1, 5_001, i32::MIN, i32::MAX] {
         assert_eq!(paths(list(request(size, "", false))), ["page_size"]);
     }
-    let first = list(request(0, "", false)).unwrap();
+    let (_, first) = list(request(0, "", false)).unwrap();
     let Command::Register(registered) = register(registration(|_| ()), generated_id).unwrap().command else {
         panic!("not a Register");
     };
     let key = registered.instance.key;
-    let token = |after, request| {
+    let token = |after, request_hash| {
         PageToken {
             cluster_id: crate::model::ClusterId::new(1).unwrap(),
             node_id: crate::model::NodeId(2),
             pin_id: 9,
             revision: Revision(4),
-            request,
+            request_hash,
             after,
         }
         .encode()
     };
-    let good = token(After::Instance(key.clone()), first.page.request);
-    assert_eq!(list(request(7, &good, false)).unwrap().page.token.unwrap().pin_id, 9);
+    let good = token(key.clone(), first.request_hash);
+    assert_eq!(list(request(7, &good, false)).unwrap().1.token.unwrap().pin_id, 9);
     assert_eq!(paths(list(request(7, &good, true))), ["page_token"], "another selector");
-    let other = token(After::LeaseInstance(key), first.page.request);
+    let other = token(key, request_hash("lease", &[]));
     assert_eq!(
         paths(list(request(7, &other, false))),
         ["page_token"],

@@ -69,24 +69,29 @@ impl Write {
         Self { request, encoded }
     }
 
-    /// Reads a write that another node has checked.
+    /// Decodes a write that another node has validated.
     ///
     /// # Errors
     /// The bytes are malformed, or the model can't represent a value.
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
-        let internal::Command {
-            request,
-            request_id,
-            request_checksum: checksum,
-        } = decode_known(encoded.clone())?;
-        let request = Fields::check_stored(|fields| {
-            let id = fields.request_id(&Path::Root.field("request_id"), &request_id)?;
-            let message = fields.required(&Path::Root.field("request"), request)?;
-            let command = fields.command(message)?;
-            Some(Box::new(Request { id, checksum, command }))
-        })?;
+        let request = Box::new(decode_request(encoded.clone())?);
         Ok(Self { request, encoded })
     }
+}
+
+/// Decodes a `Command` that another node has validated.
+pub(crate) fn decode_request(encoded: Bytes) -> Result<Request, DecodeError> {
+    let internal::Command {
+        request,
+        request_id,
+        request_checksum: checksum,
+    } = decode_known(encoded)?;
+    Ok(Fields::check_stored(|fields| {
+        let id = fields.request_id(&Path::Root.field("request_id"), &request_id)?;
+        let message = fields.required(&Path::Root.field("request"), request)?;
+        let command = fields.command(message)?;
+        Some(Request { id, checksum, command })
+    })?)
 }
 
 /// Encodes a `Command`, and returns it with the checksum of its request.

@@ -81,7 +81,7 @@ impl Node {
     pub(crate) fn content(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for item in self.hub.view().state.items() {
-            write_item(&mut bytes, &item).unwrap();
+            write_item(&mut bytes, &item);
         }
         bytes
     }

@@ -13,7 +13,7 @@ pub fn digest(instance: &Instance) -> u64 {
     // A protobuf map has no defined order, but the model's metadata is sorted.
     message.metadata.clear();
     let mut hash = Sha256::new_with_prefix(message.encode_to_vec());
-    for (name, value) in &instance.spec.metadata {
+    for (name, value) in instance.spec.metadata.iter() {
         [name, value].into_iter().for_each(|text| hash_text(&mut hash, text));
     }
     number(hash)

@@ -430,11 +430,14 @@ fn list_pages_have_one_revision(folder: &Path) -> TestResult {
             lone.register(term, number).await?;
         }
         let first = node.state();
-        let pin = node.pin(first.clone());
+        let pin = node.pins().pin(first.clone());
         for number in BEFORE..BEFORE + BETWEEN {
             lone.register(term, number).await?;
         }
-        let (next, present) = (node.pinned(pin), node.state());
+        let (next, present) = (
+            node.pins().get(pin).ok_or("the state is no longer pinned"),
+            node.state(),
+        );
         node.shut_down().await;
         drop(node);
         lone.stop().await?;

@@ -154,8 +154,8 @@ fn spec(key: &str, incarnation: i64, mark: &str) -> Result<InstanceSpec, String>
         region: Default::default(),
         zone: Default::default(),
         version: Default::default(),
-        tags: Tags::new(),
-        metadata: marked(mark).into(),
+        tags: Tags::default(),
+        metadata: marked(mark).into_iter().collect(),
         status: Status::Up,
         incarnation: Incarnation(incarnation.unsigned_abs()),
     })

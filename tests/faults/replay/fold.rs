@@ -83,7 +83,7 @@ fn content_hash(state: &State) -> String {
     let mut hash = Sha256::new();
     for item in state.items() {
         bytes.clear();
-        write_item(&mut bytes, &item).expect("writing to a vector can't fail");
+        write_item(&mut bytes, &item);
         hash.update(&bytes);
     }
     hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()

@@ -176,7 +176,7 @@ pub fn matches(selector: &Selector, shown: &ExpectedRecord) -> bool {
     let spec = &shown.instance.spec;
     covers(selector, &shown.record.key)
         && (!selector.serving || (spec.status == Status::Up && spec.weight > 0))
-        && selector.tag.as_ref().is_none_or(|tag| spec.tags.contains(tag))
+        && selector.tag.as_ref().is_none_or(|tag| spec.tags.contains(&tag.into()))
 }
 
 /// Returns whether a client received this record. A digest of 0 isn't compared.

@@ -85,7 +85,7 @@ pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
 fn content_hash(state: &State) -> Vec<u8> {
     let mut content = Vec::new();
     for item in state.items() {
-        write_item(&mut content, &item).expect("writing to a vector can't fail");
+        write_item(&mut content, &item);
     }
     Sha256::digest(&content).to_vec()
 }

@@ -14,6 +14,7 @@ use roster::{
     wire::{internal, log},
 };
 
+use super::invariants::assert_invariants;
 use super::{Verdict, input::Input, sample};
 
 #[path = "../../registry/support/naive.rs"]
@@ -80,7 +81,7 @@ impl World {
             self.second = Registry::from_state(restored(self.second.state()));
         }
         let applied = self.first.apply(entry);
-        assert_eq!(self.first.state().check_invariants(), Ok(()));
+        assert_invariants(self.first.state());
         assert_eq!(applied.replies.len(), entry.requests.len());
         assert_eq!(applied.renewals.len(), entry.renewals.len());
         assert_eq!(applied.revision, self.first.state().revision());

@@ -12,6 +12,8 @@ mod answer;
 mod apply;
 mod config;
 mod input;
+#[path = "../../registry/support/invariants.rs"]
+mod invariants;
 mod log_record;
 mod name;
 mod page_token;
@@ -21,6 +23,8 @@ mod sample;
 mod selector;
 mod snapshot_body;
 mod storage;
+
+use roster::registry::{InvalidSnapshot, State};
 
 /// The result of a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -31,8 +31,8 @@ const READERS: &[Reader] = &[
     |bytes| write(bytes, WriteRequest::Deregister),
     |bytes| read(bytes, request::get, drop),
     |bytes| {
-        read(bytes, request::list, |list| {
-            assert!((1..=PAGE_MAX).contains(&list.page.size));
+        read(bytes, request::list, |(_, page)| {
+            assert!((1..=PAGE_MAX).contains(&page.size));
         })
     },
     |bytes| read(bytes, |message| request::list_services(&message), drop),

@@ -34,8 +34,8 @@ pub(crate) fn spec(service: &str, id: &str) -> InstanceSpec {
         region: "north".into(),
         zone: "north-1".into(),
         version: "2.7.1".into(),
-        tags: ["blue".to_owned(), "canary".to_owned()].into(),
-        metadata: [("team".to_owned(), "shop ä".to_owned())].into(),
+        tags: ["blue".to_owned(), "canary".to_owned()].into_iter().collect(),
+        metadata: [("team".to_owned(), "shop ä".to_owned())].into_iter().collect(),
         status: Status::Draining,
         incarnation: Incarnation(5),
     }

@@ -17,7 +17,7 @@ fn read_selector(selector: v1::Selector) -> Result<Selector, FieldErrors> {
         selector: Some(selector),
         ..Default::default()
     };
-    request::list(request).map(|list| list.selector)
+    request::list(request).map(|(selector, _)| selector)
 }
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {

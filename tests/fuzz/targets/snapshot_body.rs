@@ -11,12 +11,13 @@ use roster::{
     },
 };
 
+use super::invariants::assert_invariants;
 use super::{Verdict, log_record, sample};
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let state = State::from_items::<DecodeError>(ItemReader::new(bytes));
     if let Ok(state) = &state {
-        assert_eq!(state.check_invariants(), Ok(()));
+        assert_invariants(&state);
         let written = body(state.items());
         let again =
             State::from_items::<DecodeError>(ItemReader::new(written.as_slice())).expect("an encoded state is valid");
@@ -31,12 +32,12 @@ fn apply_more_entries(state: State) {
     let mut registry = Registry::from_state(state);
     let clock = registry.state().clock();
     registry.apply(&entry());
-    assert_eq!(registry.state().check_invariants(), Ok(()));
+    assert_invariants(registry.state());
     registry.apply(&Entry {
         stamp: LeaseTime(clock.0.saturating_add(1 << 50)),
         ..Entry::default()
     });
-    assert_eq!(registry.state().check_invariants(), Ok(()));
+    assert_invariants(registry.state());
     // The API encodes revisions as signed numbers.
     let revision = registry.state().revision();
     assert!(i64::try_from(revision.0).is_ok(), "revision {revision}");
@@ -45,7 +46,7 @@ fn apply_more_entries(state: State) {
 fn body(items: impl Iterator<Item = SnapshotItem>) -> Vec<u8> {
     let mut body = Vec::new();
     for item in items {
-        write_item(&mut body, &item).expect("writes to memory succeed");
+        write_item(&mut body, &item);
     }
     body
 }

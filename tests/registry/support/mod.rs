@@ -3,12 +3,14 @@
 
 pub mod cluster;
 pub mod entries;
+pub mod invariants;
 #[allow(dead_code, reason = "the fault harness uses the rest")]
 pub mod naive;
 
 use roster::model::{
     Incarnation, InstanceId, InstanceKey, InstanceSpec, Metadata, Namespace, ServiceName, Status, Tags, Ttl,
 };
+use roster::registry::{InvalidSnapshot, State};
 
 /// Parses `service/id` in the default namespace, or `namespace/service/id`.
 pub fn key(text: &str) -> InstanceKey {
@@ -35,8 +37,8 @@ pub fn spec(key: InstanceKey) -> InstanceSpec {
         region: Default::default(),
         zone: Default::default(),
         version: Default::default(),
-        tags: Tags::new(),
-        metadata: Metadata::new(),
+        tags: Tags::default(),
+        metadata: Metadata::default(),
         status: Status::Up,
         incarnation: Incarnation(0),
     }

@@ -479,14 +479,17 @@ impl NaiveModel {
         if let Some(version) = &command.version {
             spec.version = version.into();
         }
-        for tag in &command.remove_tags {
-            spec.tags.remove(tag);
-        }
-        for key in &command.remove_metadata {
-            spec.metadata.remove(key);
-        }
-        spec.tags.extend(command.add_tags.clone());
-        spec.metadata.extend(command.set_metadata.clone());
+        let mut tags: Vec<String> = spec.tags.iter().map(String::from).collect();
+        tags.retain(|tag| !command.remove_tags.contains(tag));
+        tags.extend(command.add_tags.clone());
+        let mut metadata: BTreeMap<String, String> = spec
+            .metadata
+            .iter()
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect();
+        metadata.retain(|key, _| !command.remove_metadata.contains(key));
+        metadata.extend(command.set_metadata.clone());
+        (spec.tags, spec.metadata) = (tags.into_iter().collect(), metadata.into_iter().collect());
         if spec == before.spec {
             return Ok(Outcome::Updated {
                 instance: Some(before),

@@ -333,8 +333,8 @@ pub(crate) fn spec(key: InstanceKey, zone: &str) -> InstanceSpec {
         region: Default::default(),
         zone: zone.into(),
         version: Default::default(),
-        tags: Tags::new(),
-        metadata: Metadata::new(),
+        tags: Tags::default(),
+        metadata: Metadata::default(),
         status: Status::Up,
         incarnation: Incarnation(0),
     }

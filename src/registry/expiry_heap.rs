@@ -45,7 +45,7 @@ impl ExpiryHeap {
         loop {
             let mut top = self.heap.peek_mut()?;
             let Reverse((deadline, id)) = *top;
-            match leases.row(id).map(|row| row.deadline) {
+            match leases.get(id).map(|lease| lease.deadline) {
                 Some(actual) if actual == deadline => return Some((deadline, id)),
                 Some(actual) => *top = Reverse((actual, id)),
                 None => {
@@ -61,11 +61,6 @@ impl ExpiryHeap {
             *self = Self::of(leases);
         }
     }
-
-    #[cfg(test)]
-    pub(super) fn len(&self) -> usize {
-        self.heap.len()
-    }
 }
 
 #[cfg(test)]
@@ -73,47 +68,47 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{model::Ttl, registry::holdings::Holding};
+    use crate::{model::Ttl, registry::leases::LeaseKeys};
 
-    fn grant(leases: &mut Leases, due: &mut ExpiryHeap, deadline: u64) -> LeaseId {
+    fn grant(leases: &mut Leases, expiry_heap: &mut ExpiryHeap, deadline: u64) -> LeaseId {
         let id = leases.take_next_id();
         let ttl = Ttl::from_ms(1_000).unwrap();
-        leases.insert(id, Holding::Shared(Arc::default()), ttl, LeaseTime(deadline));
-        due.push(LeaseTime(deadline), id);
+        leases.insert(id, LeaseKeys::Shared(Arc::default()), ttl, LeaseTime(deadline));
+        expiry_heap.push(LeaseTime(deadline), id);
         id
     }
 
     #[test]
     fn earliest_deadline_and_smallest_id_come_first() {
-        let (mut leases, mut due) = (Leases::default(), ExpiryHeap::default());
-        grant(&mut leases, &mut due, 9);
-        let second = grant(&mut leases, &mut due, 5);
-        grant(&mut leases, &mut due, 5);
-        assert_eq!(due.earliest(&leases), Some((LeaseTime(5), second)));
+        let (mut leases, mut expiry_heap) = (Leases::default(), ExpiryHeap::default());
+        grant(&mut leases, &mut expiry_heap, 9);
+        let second = grant(&mut leases, &mut expiry_heap, 5);
+        grant(&mut leases, &mut expiry_heap, 5);
+        assert_eq!(expiry_heap.earliest(&leases), Some((LeaseTime(5), second)));
     }
 
     #[test]
     fn renewed_lease_moves_to_its_new_deadline() {
-        let (mut leases, mut due) = (Leases::default(), ExpiryHeap::default());
-        let first = grant(&mut leases, &mut due, 1);
-        let second = grant(&mut leases, &mut due, 2);
+        let (mut leases, mut expiry_heap) = (Leases::default(), ExpiryHeap::default());
+        let first = grant(&mut leases, &mut expiry_heap, 1);
+        let second = grant(&mut leases, &mut expiry_heap, 2);
         leases.renew(&[first], LeaseTime(1));
-        assert_eq!(due.earliest(&leases), Some((LeaseTime(2), second)));
+        assert_eq!(expiry_heap.earliest(&leases), Some((LeaseTime(2), second)));
         leases.remove(second);
-        assert_eq!(due.earliest(&leases), Some((LeaseTime(1_000_000_001), first)));
+        assert_eq!(expiry_heap.earliest(&leases), Some((LeaseTime(1_000_000_001), first)));
         leases.remove(first);
-        assert_eq!(due.earliest(&leases), None);
+        assert_eq!(expiry_heap.earliest(&leases), None);
     }
 
     #[test]
     fn ended_leases_do_not_accumulate() {
-        let (mut leases, mut due) = (Leases::default(), ExpiryHeap::default());
-        grant(&mut leases, &mut due, 0);
+        let (mut leases, mut expiry_heap) = (Leases::default(), ExpiryHeap::default());
+        grant(&mut leases, &mut expiry_heap, 0);
         for n in 1..10_000 {
-            let id = grant(&mut leases, &mut due, n);
+            let id = grant(&mut leases, &mut expiry_heap, n);
             leases.remove(id);
-            due.trim(&leases);
-            assert!(due.len() <= 2 * leases.len() + SLACK);
+            expiry_heap.trim(&leases);
+            assert!(expiry_heap.heap.len() <= 2 * leases.len() + SLACK);
         }
     }
 }

@@ -1,0 +1,23 @@
+//! Checks the invariants of a registry's state. The unit tests and the fuzz targets include this file, too.
+
+use super::{InvalidSnapshot, State};
+
+/// Panics unless the state is valid, and its indexes and counts match its records.
+///
+/// Restoring a snapshot validates the leases, records, fences and requests, and derives everything else from them.
+pub(crate) fn assert_invariants(state: &State) {
+    fn assert_same<T: PartialEq + std::fmt::Debug>(actual: impl Iterator<Item = T>, expected: impl Iterator<Item = T>) {
+        assert_eq!(actual.collect::<Vec<_>>(), expected.collect::<Vec<_>>());
+    }
+    let rebuilt = State::from_items(state.items().map(Ok::<_, InvalidSnapshot>)).expect("the state is valid");
+    assert_same(state.services(None, None), rebuilt.services(None, None));
+    assert_same(state.namespaces(None), rebuilt.namespaces(None));
+    assert_same(state.leases(None), rebuilt.leases(None));
+    assert_eq!(state.lease_count(), rebuilt.lease_count());
+    assert_eq!(state.remembered_bytes(), rebuilt.remembered_bytes());
+    for lease in state.leases(None) {
+        assert_eq!(state.lease(lease.lease_id), Some(lease));
+        let keys = |state| State::lease_instances(state, lease.lease_id, None);
+        assert_same(keys(state), keys(&rebuilt));
+    }
+}
