@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use openraft::{
     Instant as _,
     async_runtime::watch::WatchReceiver as _,
@@ -55,8 +55,8 @@ const SNAPSHOT_RETRY: Duration = Duration::from_millis(100);
 const STORE_ACKNOWLEDGED_EVERY: Duration = Duration::from_secs(1);
 /// The interval at which a leadership transfer checks whether it is complete.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum time that a shutdown waits for the append streams to send their last responses and close.
-const APPEND_STREAMS_END_MAX: Duration = Duration::from_secs(1);
+/// The maximum time that a shutdown waits for the users of openraft's core.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to Raft; cheap to clone. Raft stops when the last clone is dropped or [`Raft::shutdown`] is called.
 #[derive(Clone)]
@@ -75,8 +75,8 @@ pub(super) struct Inner {
     pub(super) runtime: Handle,
     /// Cancelled when the node stops serving other nodes.
     pub(super) stopping: CancellationToken,
-    /// The append streams from other nodes. Each holds one token for its requests and one for its responses.
-    pub(super) append_streams: TaskTracker,
+    /// The tasks, calls and append streams that send messages to openraft's core. A shutdown waits for them.
+    pub(super) core_users: TaskTracker,
     pub(super) hub: Arc<Hub>,
     pub(super) disks: Arc<Disks>,
     progress: Arc<ApplyProgress>,
@@ -160,37 +160,28 @@ impl Raft {
             opened: progress.opened(),
         };
         let member_started = Arc::new(Notify::new());
+        let (stopping, core_users) = (CancellationToken::new(), TaskTracker::new());
+        let until_stopping =
+            |task: BoxFuture<'static, ()>| core_users.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
+        let timings = options.timings;
         let tasks = [
-            tokio::spawn(failover::handle_started_members(
-                core.clone(),
-                leadership.clone(),
-                Arc::clone(&member_started),
-                options.timings,
-            )),
-            tokio::spawn(leadership::track(
-                core.clone(),
-                Arc::clone(&progress),
-                peers,
-                leadership_sender,
-                fatal,
-                (Arc::clone(&heard), options.timings),
-            )),
-            tokio::spawn(failover::handle_closed_connections(
-                core.clone(),
-                Arc::clone(&heard),
-                departed,
-                options.timings,
-            )),
-            tokio::spawn(take_snapshots(
-                core.clone(),
-                progress.clone(),
-                snapshots.clone(),
-                hub.clone(),
-            )),
-            tokio::spawn(disk_space::save_space(core.clone(), disks.clone(), progress.clone())),
-            tokio::spawn(read_indexes.clone().run(asked)),
-            tokio::spawn(store_acknowledged(log.clone(), acknowledgements)),
+            failover::handle_started_members(core.clone(), leadership.clone(), member_started.clone(), timings).boxed(),
+            failover::handle_closed_connections(core.clone(), heard.clone(), departed, timings).boxed(),
+            take_snapshots(core.clone(), progress.clone(), snapshots.clone(), hub.clone()).boxed(),
+            disk_space::save_space(core.clone(), disks.clone(), progress.clone()).boxed(),
+            read_indexes.clone().run(asked).boxed(),
+            store_acknowledged(log.clone(), acknowledgements).boxed(),
         ];
+        let mut tasks = Vec::from(tasks.map(until_stopping));
+        // This task outlives the core, to report why the core has stopped.
+        tasks.push(tokio::spawn(leadership::track(
+            core.clone(),
+            progress.clone(),
+            peers,
+            leadership_sender,
+            fatal,
+            (heard.clone(), timings),
+        )));
         Ok(Self(Arc::new(Inner {
             node_id,
             core,
@@ -200,8 +191,8 @@ impl Raft {
             receiving: Semaphore::new(1),
             member_started,
             runtime: options.runtime,
-            stopping: CancellationToken::new(),
-            append_streams: TaskTracker::new(),
+            stopping,
+            core_users,
             hub,
             disks,
             progress,
@@ -302,6 +293,10 @@ impl Raft {
         term: Term,
         last: LogIndex,
     ) -> Result<LogIndex, ReadIndexError> {
+        let _core_user = self.0.core_users.token();
+        if self.0.stopping.is_cancelled() {
+            return Err(ReadIndexError::ShuttingDown);
+        }
         match self.0.read_indexes.confirmed_by_follower(term, follower, last).await? {
             Some(index) => Ok(index),
             None => self.read_index().await,
@@ -449,11 +444,11 @@ impl Raft {
     /// Stops Raft and waits until all of its tasks have exited. Proposals that have no result by then fail with
     /// [`ProposeError::Unknown`]. The caller must close the log.
     pub async fn shutdown(&self) {
-        // Stop serving other nodes first: openraft logs an error if a message arrives after its core has stopped.
+        // Stop the core's users first: openraft logs an error if a message arrives after its core has stopped.
         self.0.stopping.cancel();
-        self.0.append_streams.close();
-        // If a stream doesn't close in time, the only consequence is that logged error.
-        let _in_time = tokio::time::timeout(APPEND_STREAMS_END_MAX, self.0.append_streams.wait()).await;
+        self.0.core_users.close();
+        // If one of them doesn't stop in time, the only consequence is that logged error.
+        let _in_time = tokio::time::timeout(DRAIN_TIMEOUT, self.0.core_users.wait()).await;
         if self.0.core.shutdown().await.is_err() {
             tracing::warn!("raft did not shut down cleanly");
         }

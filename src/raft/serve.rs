@@ -163,13 +163,13 @@ impl Raft {
             ended: false,
             log: self.0.log.clone(),
             stopping: self.0.stopping.clone(),
-            _open: self.0.append_streams.token(),
+            _open: self.0.core_users.token(),
         };
         // openraft spawns a task for each stream, which must run on Raft's runtime.
         let _runs_there = self.0.runtime.enter();
         let open = ResponseWindow {
             window,
-            _open: self.0.append_streams.token(),
+            _open: self.0.core_users.token(),
         };
         let disks = Arc::clone(&self.0.disks);
         let answers = self.0.core.stream_append(line.into_requests()).map(move |answer| {
