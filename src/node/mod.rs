@@ -300,7 +300,10 @@ impl Node {
         match self.0.hub.watch(selector, start) {
             Ok(watch) => Ok(watch),
             Err(WatchError::TooMany { limit }) => Err(NodeError::TooManyWatches { limit }),
-            Err(WatchError::RevisionInFuture { asked, present }) => Err(NodeError::RevisionInFuture { asked, present }),
+            Err(WatchError::RevisionInFuture { requested, current }) => Err(NodeError::RevisionInFuture {
+                asked: requested,
+                present: current,
+            }),
         }
     }
 

@@ -28,17 +28,17 @@ pub(super) fn page(node: &Node) -> String {
         ("instances", "Registered instances", state.instance_count() as u64),
         ("leases", "Leases", state.lease_count() as u64),
         ("watches", "Open watches on this node", hub.watches as u64),
-        ("watch_queued_bytes", "The size of the changes that wait for watchers", hub.queued_bytes),
-        ("watch_history_changes", "The changes that this node keeps for watches", hub.history_changes as u64),
-        ("watch_history_bytes", "The size of the changes that this node keeps for watches", hub.history_bytes as u64),
-        ("watch_oldest_revision", "The oldest revision after which a watch can resume", hub.history_floor.0),
+        ("watch_queued_bytes", "The size of unread changes, counted once per selector", hub.queued_bytes),
+        ("watch_history_changes", "The number of changes in the watch history", hub.history_changes as u64),
+        ("watch_history_bytes", "The size of the watch history", hub.history_bytes as u64),
+        ("watch_oldest_revision", "The oldest revision after which a watch can resume", hub.compacted_revision.0),
         ("lease_clock_running", "1 while lease time advances", status.lease_clock_running.into()),
         ("disk_full", "1 while this node's disk counts as full", disk_full.into()),
     ], [
         ("state_age_seconds", "Upper bound of the age of this node's state; -1 if unknown", age),
         ("uptime_seconds", "The time since this node started", status.uptime.as_secs_f64()),
     ], [
-        ("watch_overflows", "Times that the queue of a slow watcher overflowed", hub.lagged),
+        ("watch_overflows", "Times that a watcher exceeded its limit of unread changes", hub.overflows),
         ("watch_resets", "Times that a watcher received a snapshot instead of changes", hub.resets),
         ("log_lines_dropped", "Log lines that were dropped because nobody read the output", telemetry::dropped_lines()),
     ]);

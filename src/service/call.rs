@@ -189,11 +189,6 @@ impl<T> ResponseSender<T> {
         }
     }
 
-    /// Waits until the client has disconnected.
-    pub(super) async fn closed(&self) {
-        self.sender.closed().await;
-    }
-
     /// Sets the stream's final status, which is sent after all messages, once every clone of this sender is
     /// dropped. Only the first call has an effect. Never blocks, because the status needs no buffer space.
     pub(super) fn end_with(&self, status: Status) {

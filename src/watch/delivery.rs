@@ -17,7 +17,7 @@ use crate::{
 pub enum Start {
     /// Start with a snapshot of the current state.
     Snapshot,
-    /// Start with the first change after a revision. If the history no longer reaches back that far, the watch starts
+    /// Start with the first change after a revision. If that revision has been compacted, the watch starts
     /// with a snapshot and [`ResetReason::Compacted`]. A revision that this node hasn't reached is an error.
     After(Revision),
     /// Start with the next change.
@@ -47,17 +47,17 @@ pub enum Delivery {
     Changes {
         /// The changes in revision order, then by key. No key occurs twice.
         changes: Changes,
-        /// The revision that the step leads to, which becomes the watch's position.
+        /// The position of the watch after this step.
         revision: Revision,
     },
 }
 
-/// The changes of one step. All watchers that receive the same step share them.
+/// The changes of one step, shared by all watchers that receive the step.
 #[derive(Clone, Debug)]
-pub struct Changes(Arc<Shared>);
+pub struct Changes(Arc<Inner>);
 
 #[derive(Debug)]
-struct Shared {
+struct Inner {
     list: Vec<WatchChange>,
     encoded: OnceLock<Bytes>,
 }
@@ -69,7 +69,7 @@ impl Changes {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Returns the cell for the encoded changes. The first caller that encodes them fills it.
+    /// Returns the cache for the encoded step, which the first watcher to send the step fills.
     #[must_use]
     pub fn encoded(&self) -> &OnceLock<Bytes> {
         &self.0.encoded
@@ -79,7 +79,7 @@ impl Changes {
 impl From<Vec<WatchChange>> for Changes {
     fn from(list: Vec<WatchChange>) -> Self {
         let encoded = OnceLock::new();
-        Self(Arc::new(Shared { list, encoded }))
+        Self(Arc::new(Inner { list, encoded }))
     }
 }
 
@@ -100,17 +100,6 @@ pub struct WatchChange {
     pub kind: ChangeKind,
 }
 
-impl WatchChange {
-    /// Returns the key of the instance.
-    #[must_use]
-    pub fn key(&self) -> &InstanceKey {
-        match &self.kind {
-            ChangeKind::Put(instance) => instance.key(),
-            ChangeKind::Remove(key, _) => key,
-        }
-    }
-}
-
 /// The effect of a change on the watcher's view.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
@@ -118,12 +107,12 @@ pub enum ChangeKind {
     Put(Arc<Instance>),
     /// The instance has left the view. The reason is `None` if several changes were coalesced, or if the change came
     /// from an installed snapshot.
-    Remove(InstanceKey, Option<GoneReason>),
+    Remove(InstanceKey, Option<RemovalReason>),
 }
 
 /// The reason why an instance has left a watcher's view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GoneReason {
+pub enum RemovalReason {
     /// The instance was deregistered.
     Deregistered,
     /// The instance's lease expired.
@@ -134,7 +123,7 @@ pub enum GoneReason {
     LeftSelector,
 }
 
-impl From<RemoveReason> for GoneReason {
+impl From<RemoveReason> for RemovalReason {
     fn from(reason: RemoveReason) -> Self {
         match reason {
             RemoveReason::Deregistered => Self::Deregistered,
@@ -147,9 +136,9 @@ impl From<RemoveReason> for GoneReason {
 /// The reason why a watcher gets a new snapshot instead of the changes that it requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetReason {
-    /// The history no longer reaches back to the start of the watch.
+    /// The start revision of the watch has been compacted.
     Compacted,
-    /// The watcher was too slow: its queue overflowed, and the history no longer reaches back to its position.
+    /// The watcher was too slow: its unread changes have been compacted.
     Lagged,
     /// The watcher's position belongs to another cluster.
     OtherCluster,
@@ -165,11 +154,11 @@ pub enum WatchError {
         limit: usize,
     },
     /// The watch starts after a revision that this node hasn't reached.
-    #[error("revision {asked} is in the future: this node is at revision {present}")]
+    #[error("revision {requested} is in the future: this node is at revision {current}")]
     RevisionInFuture {
         /// The start revision of the watch.
-        asked: Revision,
+        requested: Revision,
         /// The current revision of this node.
-        present: Revision,
+        current: Revision,
     },
 }

@@ -1,246 +1,314 @@
-//! The latest changes, for watches that resume or catch up.
+//! The in-memory log of recent changes, from which all watches read.
 
-use std::{collections::VecDeque, mem, sync::Arc};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
-use super::{limits::HubLimits, record::Record};
-use crate::model::Revision;
+use super::HubLimits;
+use crate::{
+    model::{Instance, Revision},
+    registry::Change,
+};
 
-/// The minimum number of chunks in a full history, so that dropping the oldest chunk drops only a small part of it.
-const CHUNKS_AT_LIMIT: usize = 64;
-/// The number of changes at which a chunk is always closed. Readers copy the open chunk, so it must stay small.
-const CHUNK_MAX_CHANGES: usize = 256;
+/// The number of entries in a segment. Memory is allocated and freed in whole segments.
+const SEGMENT_LEN: usize = 128;
+/// The estimated encoded size of the numeric fields of a change.
+const OVERHEAD_BYTES: usize = 64;
 
-/// Consecutive changes in revision order, with whole revisions.
-type Chunk = Arc<[Arc<Record>]>;
+/// The sequence number of a change in the history.
+pub(super) type Offset = u64;
+/// Consecutive entries. Segments are copied on write, so a [`HistoryRange`] can be read without the hub's lock.
+type Segment = Arc<Vec<Entry>>;
 
-/// The latest changes, limited in number and size. Revisions are always dropped as a whole.
-///
-/// Readers share the closed chunks and copy the open one. Taking a range therefore copies only a few hundred pointers,
-/// and the range can be read without the hub's lock.
-#[derive(Debug)]
-pub(super) struct History {
-    limits: HubLimits,
-    /// The revision through which all changes have been dropped.
-    floor: Revision,
-    closed: VecDeque<Chunk>,
-    open: Vec<Arc<Record>>,
-    open_bytes: usize,
-    changes: usize,
-    bytes: usize,
+#[derive(Clone, Debug)]
+pub(super) struct Entry {
+    change: Change,
+    /// The encoded size of the records before and after the change.
+    bytes: u32,
+    /// The number of watcher groups that have yet to read the change.
+    pins: u32,
 }
 
-/// The changes after a revision, as of one moment.
-#[derive(Debug)]
-pub(super) struct HistoryRange {
-    after: Revision,
-    chunks: Vec<Chunk>,
+impl From<Change> for Entry {
+    fn from(change: Change) -> Self {
+        let records = change.before.iter().chain(&change.after);
+        let bytes = OVERHEAD_BYTES + records.map(|record| put_bytes(record)).sum::<usize>();
+        Self {
+            change,
+            bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
+            pins: 0,
+        }
+    }
+}
+
+/// Returns the encoded size of a change that puts `instance`, or an estimate if the instance isn't encoded yet.
+pub(super) fn put_bytes(instance: &Instance) -> usize {
+    match instance.encoded.get() {
+        Some(encoded) => encoded.len(),
+        None => OVERHEAD_BYTES + instance.spec.encoded_bytes(),
+    }
+}
+
+/// Estimates the encoded size of a change that is delivered as a removal.
+pub(super) fn removal_bytes(change: &Change) -> usize {
+    let key = change.key();
+    OVERHEAD_BYTES + key.namespace.as_str().len() + key.service.as_str().len() + key.id.as_str().len()
+}
+
+/// A log of changes in revision order. Pinned changes survive compaction, so unrelated writes can't reset a watch.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// All segments except the last are full.
+    segments: VecDeque<Segment>,
+    /// The offset of the first entry in `segments`.
+    base: Offset,
+    /// The pinned entries of the segments that have been freed.
+    retained: BTreeMap<Offset, Entry>,
+    /// The offset of the next change to be appended.
+    pub(super) end: Offset,
+    /// The number of changes that haven't been compacted.
+    pub(super) len: usize,
+    /// The encoded size of the changes that haven't been compacted.
+    pub(super) bytes: usize,
+    /// The oldest revision after which a watch can resume.
+    pub(super) compacted_revision: Revision,
 }
 
 impl History {
-    pub(super) fn new(limits: HubLimits) -> Self {
-        Self {
-            limits,
-            floor: Revision(0),
-            closed: VecDeque::new(),
-            open: Vec::new(),
-            open_bytes: 0,
-            changes: 0,
-            bytes: 0,
+    pub(super) fn append(&mut self, mut entries: impl ExactSizeIterator<Item = Entry>) {
+        self.end += entries.len() as u64;
+        self.len += entries.len();
+        while entries.len() > 0 {
+            let Some(segment) = self.segments.back_mut().filter(|last| last.len() < SEGMENT_LEN) else {
+                self.segments.push_back(Arc::new(Vec::with_capacity(SEGMENT_LEN)));
+                continue;
+            };
+            let segment = Arc::make_mut(segment);
+            for entry in entries.by_ref().take(SEGMENT_LEN - segment.len()) {
+                self.bytes += entry.bytes as usize;
+                segment.push(entry);
+            }
         }
     }
 
-    /// Adds whole revisions, which must be later than all others. Returns the chunks that were dropped to make space,
-    /// so that the caller can free them after releasing its lock.
-    pub(super) fn append(&mut self, records: Vec<Arc<Record>>) -> Vec<Chunk> {
-        let bytes: usize = records.iter().map(|record| record.history_bytes()).sum();
-        self.changes += records.len();
-        self.bytes += bytes;
-        self.open_bytes += bytes;
-        self.open.extend(records);
-        let full = self.open.len() >= CHUNK_MAX_CHANGES.min(self.limits.history_changes / CHUNKS_AT_LIMIT)
-            || self.open_bytes >= self.limits.history_bytes / CHUNKS_AT_LIMIT;
-        if full && !self.open.is_empty() {
-            self.closed.push_back(mem::take(&mut self.open).into());
-            self.open_bytes = 0;
+    /// Marks all changes through `revision`, the current one, as compacted.
+    pub(super) fn restart(&mut self, revision: Revision) {
+        (self.len, self.bytes, self.compacted_revision) = (0, 0, revision);
+    }
+
+    /// Compacts the oldest changes until the history is within its limits. Returns the removed segments, so that the
+    /// caller can free them after unlocking.
+    pub(super) fn compact(&mut self, limits: &HubLimits) -> Vec<Segment> {
+        while self.len > limits.history_changes || self.bytes > limits.history_bytes {
+            let oldest = self.entry(self.end - self.len as u64);
+            let (revision, bytes) = (oldest.change.revision, oldest.bytes);
+            self.compacted_revision = revision;
+            self.bytes -= bytes as usize;
+            self.len -= 1;
         }
-        self.shrink()
+        let mut removed = Vec::new();
+        while self.base + SEGMENT_LEN as u64 <= self.end - self.len as u64
+            && let Some(segment) = self.segments.pop_front()
+        {
+            let pinned = (self.base..).zip(segment.iter()).filter(|(_, entry)| entry.pins > 0);
+            self.retained
+                .extend(pinned.map(|(offset, entry)| (offset, entry.clone())));
+            self.base += SEGMENT_LEN as u64;
+            removed.push(segment);
+        }
+        removed
     }
 
-    /// Drops all changes, and restarts the history at `floor`. Returns the dropped chunks.
-    pub(super) fn restart(&mut self, floor: Revision) -> Vec<Chunk> {
-        let gone = History::new(self.limits);
-        let mut gone = mem::replace(self, gone);
-        self.floor = floor;
-        gone.closed.push_back(gone.open.into());
-        gone.closed.into()
-    }
-
-    /// Returns the changes after a revision, or `None` if some of them have been dropped.
+    /// Returns the changes after a revision, or `None` if some of them have been compacted.
     pub(super) fn since(&self, after: Revision) -> Option<HistoryRange> {
-        if after < self.floor {
+        if after < self.compacted_revision {
             return None;
         }
-        let passed = self.closed.partition_point(|chunk| last_revision(chunk) <= after);
-        let mut chunks: Vec<Chunk> = self.closed.range(passed..).cloned().collect();
-        let open = &self.open[self.open.partition_point(|record| record.revision() <= after)..];
-        if !open.is_empty() {
-            chunks.push(open.into());
+        let is_older = |segment: &Segment| segment.last().is_some_and(|last| last.change.revision <= after);
+        let first = self.segments.partition_point(is_older);
+        Some(HistoryRange {
+            after,
+            base: self.base + (first * SEGMENT_LEN) as u64,
+            segments: self.segments.range(first..).cloned().collect(),
+        })
+    }
+
+    /// Returns the change at `offset`, which must be pinned or not yet compacted.
+    pub(super) fn get(&self, offset: Offset) -> &Change {
+        &self.entry(offset).change
+    }
+
+    /// Keeps a change readable until the matching call of [`History::unpin`].
+    pub(super) fn pin(&mut self, offset: Offset) {
+        self.entry_mut(offset).pins += 1;
+    }
+
+    pub(super) fn unpin(&mut self, offset: Offset) {
+        let entry = self.entry_mut(offset);
+        entry.pins -= 1;
+        if entry.pins == 0 && offset < self.base {
+            self.retained.remove(&offset);
         }
-        Some(HistoryRange { after, chunks })
     }
 
-    /// Returns the oldest revision after which no change has been dropped.
-    pub(super) fn floor(&self) -> Revision {
-        self.floor
-    }
-
-    pub(super) fn changes(&self) -> usize {
-        self.changes
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    fn shrink(&mut self) -> Vec<Chunk> {
-        let mut gone = Vec::new();
-        while self.changes > self.limits.history_changes || self.bytes > self.limits.history_bytes {
-            let oldest = self.closed.pop_front().unwrap_or_else(|| {
-                self.open_bytes = 0;
-                mem::take(&mut self.open).into()
-            });
-            if oldest.is_empty() {
-                break;
-            }
-            self.floor = last_revision(&oldest);
-            self.changes -= oldest.len();
-            self.bytes -= oldest.iter().map(|record| record.history_bytes()).sum::<usize>();
-            gone.push(oldest);
+    fn entry(&self, offset: Offset) -> &Entry {
+        match self.index_of(offset) {
+            Some(index) => &self.segments[index / SEGMENT_LEN][index % SEGMENT_LEN],
+            None => &self.retained[&offset],
         }
-        gone
     }
+
+    fn entry_mut(&mut self, offset: Offset) -> &mut Entry {
+        match self.index_of(offset) {
+            Some(index) => &mut Arc::make_mut(&mut self.segments[index / SEGMENT_LEN])[index % SEGMENT_LEN],
+            None => self
+                .retained
+                .get_mut(&offset)
+                .expect("compaction retains pinned entries"),
+        }
+    }
+
+    fn index_of(&self, offset: Offset) -> Option<usize> {
+        usize::try_from(offset.checked_sub(self.base)?).ok()
+    }
+}
+
+/// A point-in-time view of the changes after a revision.
+#[derive(Debug)]
+pub(super) struct HistoryRange {
+    after: Revision,
+    base: Offset,
+    segments: Vec<Segment>,
 }
 
 impl HistoryRange {
-    /// Returns the changes in revision order.
-    pub(super) fn records(&self) -> impl Iterator<Item = &Arc<Record>> {
-        self.chunks
-            .iter()
-            .flat_map(|chunk| &chunk[chunk.partition_point(|record| record.revision() <= self.after)..])
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Offset, &Change)> {
+        let entries = self.segments.iter().flat_map(|segment| segment.iter());
+        (self.base..)
+            .zip(entries.map(|entry| &entry.change))
+            .skip_while(|(_, change)| change.revision <= self.after)
     }
-}
-
-fn last_revision(chunk: &[Arc<Record>]) -> Revision {
-    chunk.last().map_or(Revision(0), |record| record.revision())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::sample::{put, record};
+    use crate::watch::sample::{instance, put, spec};
 
-    fn limited(history_changes: usize, history_bytes: usize) -> History {
-        History::new(HubLimits {
-            history_changes,
-            history_bytes,
-            ..HubLimits::default()
-        })
+    fn entry(revision: u64) -> Entry {
+        put(revision, "web", "a", "z").into()
     }
 
-    fn append(history: &mut History, revisions: impl IntoIterator<Item = u64>) -> usize {
-        let records = revisions
-            .into_iter()
-            .map(|revision| record(put(revision, "web", "a", "z")));
-        history.append(records.collect()).iter().map(|chunk| chunk.len()).sum()
+    /// Appends one change per revision, and compacts the history to `history_changes`.
+    fn append(history: &mut History, history_changes: usize, revisions: &[u64]) {
+        history.append(revisions.iter().copied().map(entry));
+        history.compact(&HubLimits {
+            history_changes,
+            ..HubLimits::default()
+        });
     }
 
     fn since(history: &History, after: u64) -> Option<Vec<u64>> {
         let range = history.since(Revision(after))?;
-        Some(range.records().map(|record| record.revision().0).collect())
+        assert!(range.iter().all(|(offset, change)| history.get(offset) == change));
+        Some(range.iter().map(|(_, change)| change.revision.0).collect())
     }
 
     #[test]
     fn history_returns_only_later_changes() {
-        let mut history = limited(1_000, 1 << 20);
-        append(&mut history, [1, 2, 2, 5]);
-        append(&mut history, [6]);
+        let mut history = History::default();
+        append(&mut history, 100, &[1, 2, 2, 5, 6]);
         assert_eq!(since(&history, 0), Some(vec![1, 2, 2, 5, 6]));
         assert_eq!(since(&history, 2), Some(vec![5, 6]));
         assert_eq!(since(&history, 3), Some(vec![5, 6]));
         assert_eq!(since(&history, 6), Some(vec![]));
-        assert_eq!(since(&history, 9), Some(vec![]));
     }
 
     #[test]
-    fn oldest_revisions_are_dropped_as_a_whole() {
-        let mut history = limited(3, 1 << 20);
-        assert_eq!(append(&mut history, [1, 1]), 0);
-        assert_eq!(append(&mut history, [2]), 0);
-        assert_eq!(append(&mut history, [3]), 2);
-        assert_eq!(history.floor(), Revision(1));
-        assert_eq!(since(&history, 0), None);
-        assert_eq!(since(&history, 1), Some(vec![2, 3]));
-        assert_eq!(history.changes(), 2);
-    }
-
-    #[test]
-    fn revision_above_history_limit_is_not_kept() {
-        let mut history = limited(3, 1 << 20);
-        append(&mut history, [1]);
-        append(&mut history, [2, 2, 2, 2]);
-        assert_eq!(history.floor(), Revision(2));
-        assert_eq!((history.changes(), history.bytes()), (0, 0));
-        assert_eq!(since(&history, 1), None);
-        assert_eq!(since(&history, 2), Some(vec![]));
+    fn partly_compacted_revision_is_not_returned() {
+        let mut history = History::default();
+        append(&mut history, 3, &[1, 1, 2, 3]);
+        assert_eq!((since(&history, 0), since(&history, 1)), (None, Some(vec![2, 3])));
+        append(&mut history, 3, &[4, 4, 4, 4]);
+        assert_eq!((since(&history, 3), since(&history, 4)), (None, Some(vec![])));
     }
 
     #[test]
     fn history_is_limited_in_bytes() {
-        let one = record(put(1, "web", "a", "z")).history_bytes();
-        let mut history = limited(1_000, one * 10);
-        for revision in 1..=100 {
-            append(&mut history, [revision]);
-            assert!(history.bytes() <= one * 10);
-        }
+        let mut history = History::default();
+        let history_bytes = 10 * entry(1).bytes as usize;
+        append(&mut history, 100, &Vec::from_iter(1..=100));
+        history.compact(&HubLimits {
+            history_bytes,
+            ..HubLimits::default()
+        });
+        assert_eq!(history.bytes, history_bytes);
         assert_eq!(since(&history, 90), Some((91..=100).collect()));
         assert_eq!(since(&history, 89), None);
     }
 
     #[test]
-    fn chunks_do_not_affect_results() {
-        let mut history = limited(10_000, 1 << 30);
-        for revision in 1..=25_000 {
-            append(&mut history, [revision, revision]);
-            assert!(history.changes() <= 10_000);
+    fn segments_do_not_affect_results() {
+        let mut history = History::default();
+        for revision in 1..=1_000 {
+            append(&mut history, 600, &[revision; 3]);
+            assert!(history.segments.len() <= 600 / SEGMENT_LEN + 2);
         }
-        let floor = history.floor().0;
-        assert!((20_000..20_200).contains(&floor), "{floor}");
-        for after in [floor, floor + 1, 21_234, 24_999, 25_000] {
-            let expected: Vec<u64> = (after + 1..=25_000).flat_map(|revision| [revision, revision]).collect();
+        for after in 800..=1_000 {
+            let expected = (after + 1..=1_000).flat_map(|revision| [revision; 3]).collect();
             assert_eq!(since(&history, after), Some(expected), "{after}");
         }
-        assert_eq!(since(&history, floor - 1), None);
+        assert_eq!(since(&history, 799), None);
     }
 
     #[test]
-    fn range_keeps_dropped_changes() {
-        let mut history = limited(2, 1 << 20);
-        append(&mut history, [1, 2]);
-        let range = history.since(Revision(0)).expect("the history still has these changes");
-        append(&mut history, [3, 4]);
-        assert_eq!(range.records().count(), 2);
+    fn range_is_unaffected_by_later_writes() {
+        let mut history = History::default();
+        append(&mut history, 2, &[1, 2]);
+        let range = history.since(Revision(0)).unwrap();
+        append(&mut history, 2, &[3; 2 * SEGMENT_LEN]);
+        assert_eq!(range.iter().count(), 2);
     }
 
     #[test]
-    fn restarted_history_starts_at_floor() {
-        let mut history = limited(1_000, 1 << 20);
-        append(&mut history, [1, 2, 3]);
-        let gone: usize = history.restart(Revision(40)).iter().map(|chunk| chunk.len()).sum();
-        assert_eq!(gone, 3);
-        assert_eq!(since(&history, 39), None);
-        assert_eq!(since(&history, 40), Some(vec![]));
-        append(&mut history, [41]);
-        assert_eq!(since(&history, 40), Some(vec![41]));
-        assert_eq!(history.changes(), 1);
+    fn pinned_change_is_retained_until_unpinned() {
+        let mut history = History::default();
+        append(&mut history, 2, &[1, 2]);
+        history.pin(1);
+        history.pin(1);
+        append(&mut history, 2, &[3; 2 * SEGMENT_LEN]);
+        history.unpin(1);
+        assert_eq!((history.get(1).revision, history.retained.len()), (Revision(2), 1));
+        history.unpin(1);
+        assert!(history.retained.is_empty());
+    }
+
+    #[test]
+    fn restart_compacts_all_changes() {
+        let mut history = History::default();
+        append(&mut history, 100, &[1, 2, 3]);
+        history.restart(Revision(40));
+        assert_eq!((since(&history, 39), since(&history, 40)), (None, Some(vec![])));
+        append(&mut history, 100, &[41]);
+        assert_eq!((since(&history, 40), history.len), (Some(vec![41]), 1));
+    }
+
+    #[test]
+    fn size_is_estimated_until_instance_is_encoded() {
+        let mut spec = spec("web", "a", "z");
+        spec.metadata.insert("key", "v".repeat(1_000));
+        let instance = instance(spec, 1);
+        assert!((1_000..1_200).contains(&put_bytes(&instance)));
+        instance.encoded.set(vec![0; 1_234].into()).unwrap();
+        assert_eq!(put_bytes(&instance), 1_234);
+    }
+
+    #[test]
+    fn history_size_includes_removed_record() {
+        let mut change = put(1, "web", "a", &"z".repeat(1_000));
+        change.before = change.after.take();
+        assert!(removal_bytes(&change) < 200);
+        assert!(Entry::from(change).bytes > 1_000);
     }
 }

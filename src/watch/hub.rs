@@ -1,64 +1,108 @@
-//! The hub, which makes new states readable and queues their changes for the watches.
+//! The hub, which publishes states and their changes, and the watches that read from it.
 
-use std::sync::{
-    Arc, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicU64, AtomicUsize, Ordering},
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use arc_swap::ArcSwap;
+use slab::Slab;
+use tokio::sync::Notify;
 
 use super::{
-    backlog::{Backlog, Lag},
-    counters::{Counters, HubStats},
-    delivery::{ResetReason, Start, WatchChange, WatchError},
-    filter::Filter,
-    group::{Publication, WatcherGroup},
-    history::History,
-    index::Index,
-    limits::HubLimits,
-    record::Record,
-    watcher::{Opening, Watch},
+    Delivery, ResetReason, Start, WatchError, filter,
+    group::{ChangeRef, ResumePoint, WatcherGroup, WatcherId, WatcherState, key_hash},
+    history::{Entry, History, HistoryRange, Offset},
+    index::{GroupId, GroupIndex},
 };
 use crate::{
-    model::{LogIndex, Revision, Selector},
+    model::{LogIndex, Revision, Selector, limits},
     registry::{Change, State},
 };
 
-/// The registry's state, as this node's readers see it.
+/// The limits on a node's history and watches. Sizes refer to encoded records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HubLimits {
+    /// The maximum number of changes in the history.
+    pub history_changes: usize,
+    /// The maximum size of the history, including the records that the changes replaced.
+    pub history_bytes: usize,
+    /// The maximum number of unread changes per watcher.
+    pub queue_changes: usize,
+    /// The maximum size of the unread changes per watcher.
+    pub queue_bytes: usize,
+    /// The number of changes after which no more revisions are merged into a step.
+    pub step_changes: usize,
+    /// The maximum number of open watches.
+    pub watches: usize,
+}
+
+impl Default for HubLimits {
+    fn default() -> Self {
+        Self {
+            history_changes: limits::HISTORY_MAX_CHANGES,
+            history_bytes: limits::HISTORY_MAX_BYTES,
+            queue_changes: 16_384,
+            queue_bytes: limits::WATCH_QUEUE_MAX_BYTES,
+            step_changes: 1_000,
+            watches: limits::WATCHES_PER_NODE_MAX,
+        }
+    }
+}
+
+/// The hub's metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HubStats {
+    /// The number of open watches.
+    pub watches: usize,
+    /// The number of times that a watcher exceeded its limit of unread changes.
+    pub overflows: u64,
+    /// The number of times that a watcher was reset with a snapshot.
+    pub resets: u64,
+    /// The encoded size of the unread changes, counted once per watcher group.
+    pub queued_bytes: u64,
+    /// The number of changes in the history.
+    pub history_changes: usize,
+    /// The encoded size of the history.
+    pub history_bytes: usize,
+    /// The oldest revision after which a watch can resume.
+    pub compacted_revision: Revision,
+}
+
+/// A published state of the registry.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     /// The registry's state.
     pub state: State,
-    /// The log index of the last entry that the state contains.
+    /// The index of the last log entry that was applied to the state.
     pub applied: LogIndex,
 }
 
 /// Publishes new states of the registry to readers and watches.
 ///
 /// Only one task may publish. Any task may read and watch.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Hub {
     limits: HubLimits,
-    /// The state that readers see. It is written under the lock of `core`, and read without it.
+    /// The current state. Written only while `inner` is locked.
     view: ArcSwap<View>,
-    /// The last revision whose changes are queued for all watches that they match. It is written under the lock of
-    /// `core`, after the view. It is read without that lock, but *before* the watch's queue.
-    settled: AtomicU64,
-    /// The number of open watches.
-    open: AtomicUsize,
-    core: Mutex<Core>,
-    applied: tokio::sync::watch::Sender<LogIndex>,
-    counters: Counters,
+    /// The number of open watches. Written only while `inner` is locked.
+    watch_count: AtomicUsize,
+    /// Publishing takes this lock, so history scans, diffs and encoding must run without it.
+    inner: Mutex<Inner>,
+    applied_tx: tokio::sync::watch::Sender<LogIndex>,
 }
 
-#[derive(Debug)]
-struct Core {
+#[derive(Debug, Default)]
+struct Inner {
     history: History,
-    index: Index,
-    /// The number to assign to the next watch.
-    opened: u64,
-    /// The number of publications so far.
-    publications: u64,
+    groups: Slab<WatcherGroup>,
+    index: GroupIndex,
+    overflows: u64,
+    resets: u64,
 }
 
 impl Hub {
@@ -67,57 +111,50 @@ impl Hub {
     pub fn new(limits: HubLimits) -> Arc<Self> {
         Arc::new(Self {
             limits,
-            view: ArcSwap::default(),
-            settled: AtomicU64::new(0),
-            open: AtomicUsize::new(0),
-            core: Mutex::new(Core {
-                history: History::new(limits),
-                index: Index::default(),
-                opened: 0,
-                publications: 0,
-            }),
-            applied: tokio::sync::watch::Sender::default(),
-            counters: Counters::default(),
+            ..Self::default()
         })
     }
 
-    /// Makes a state readable, queues its changes for the watches, and adds them to the history, in one critical
-    /// section. Never waits for a watcher.
+    /// Publishes a state, and wakes the watches that its changes affect.
     ///
-    /// `changes` must lead from the last published state to this one, in revision order and with whole revisions.
+    /// `changes` must be all changes since the last published state, in revision order.
     pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>) {
-        let records: Vec<_> = changes
-            .into_iter()
-            .map(|change| Arc::new(Record::new(change, None)))
-            .collect();
-        let view = Arc::new(View { state, applied });
-        self.advance(self.lock(), view, Next::Changes(records));
+        let mut inner = self.lock();
+        let start = inner.history.end;
+        inner.history.append(changes.into_iter().map(Entry::from));
+        let to_wake = inner.index_changes(start, None, &self.limits);
+        self.finish_publish(inner, View { state, applied }, to_wake);
     }
 
-    /// Replaces the state with an installed snapshot. The history restarts at its revision, and open watches receive
-    /// the difference as one step.
+    /// Publishes an installed snapshot. The history restarts, and open watches receive the diff as one step.
     pub fn replace(&self, state: State, applied: LogIndex) {
-        let view = Arc::new(View { state, applied });
-        // The difference may be large, so compute it before the critical section. It must be computed again if another
-        // state was published in the meantime, which a single publisher rules out, or if the first watch was opened.
-        // Without watches, as on a node that is starting, the difference isn't needed.
-        let older = self.view();
-        let watched = self.watches() > 0;
-        let mut changes = if watched {
-            view.state.changes_since(&older.state)
-        } else {
-            Vec::new()
-        };
-        let core = self.lock();
-        let current = self.view();
-        if core.index.len() > 0 && !(watched && Arc::ptr_eq(&older, &current)) {
-            changes = view.state.changes_since(&current.state);
+        let previous = self.view();
+        let mut diff = Vec::new();
+        let mut inner = self.lock();
+        if !inner.groups.is_empty() {
+            drop(inner);
+            diff.extend(state.changes_since(&previous.state).into_iter().map(Entry::from));
+            inner = self.lock();
         }
-        let records = changes
-            .into_iter()
-            .map(|change| Arc::new(Record::new(change, Some(Arc::clone(&current)))))
-            .collect();
-        self.advance(core, view, Next::Difference(records));
+        let start = inner.history.end;
+        inner.history.append(diff.into_iter());
+        let to_wake = inner.index_changes(start, Some(&previous), &self.limits);
+        inner.history.restart(state.revision());
+        self.finish_publish(inner, View { state, applied }, to_wake);
+    }
+
+    fn finish_publish(&self, mut inner: MutexGuard<'_, Inner>, view: View, to_wake: Vec<Arc<Notify>>) {
+        let (applied, revision) = (view.applied, view.state.revision());
+        let previous = self.view.swap(Arc::new(view));
+        debug_assert!(previous.state.revision() <= revision, "the revision decreased");
+        let segments = inner.history.compact(&self.limits);
+        drop(inner);
+        self.applied_tx.send_replace(applied);
+        for notify in to_wake {
+            notify.notify_waiters();
+        }
+        // Freeing memory can be slow, so readers and watchers are woken first.
+        drop((previous, segments));
     }
 
     /// Returns the current view. The caller may keep it indefinitely.
@@ -128,204 +165,318 @@ impl Hub {
 
     /// Waits until `index` is applied and visible to readers. Cancel-safe.
     pub async fn wait_applied(&self, index: LogIndex) {
-        let mut applied = self.applied.subscribe();
-        let reached = applied.wait_for(|applied| *applied >= index).await;
-        drop(reached.expect("`self` holds the sender"));
+        let mut rx = self.applied_tx.subscribe();
+        let result = rx.wait_for(|applied| *applied >= index).await;
+        drop(result.expect("the hub owns the sender"));
     }
 
-    /// Opens a watch. Dropping the watch closes it.
+    /// Opens a watch.
     ///
     /// # Errors
     /// The node has reached its limit of watches, or hasn't reached the start revision.
     pub fn watch(self: &Arc<Self>, selector: Selector, start: Start) -> Result<Watch, WatchError> {
-        let filter = Filter::new(selector);
-        let reset = match start {
-            Start::After(revision) => return self.resume(filter, revision),
-            Start::Now => {
-                let mut core = self.lock();
-                let present = self.view().state.revision();
-                return self.open(&mut core, filter, Backlog::default(), Opening::at(present));
+        let inner = self.lock_for_new_watch()?;
+        let current = self.revision();
+        let (position, reset) = match start {
+            Start::Now => return Ok(self.add_watch(inner, selector, current, Some(Vec::new()))),
+            Start::Snapshot => (Revision(0), None),
+            Start::OtherCluster => (Revision(0), Some(ResetReason::OtherCluster)),
+            Start::After(requested) if requested > current => {
+                return Err(WatchError::RevisionInFuture { requested, current });
             }
-            Start::Snapshot => None,
-            Start::OtherCluster => Some(ResetReason::OtherCluster),
+            Start::After(after) => match inner.history.since(after) {
+                Some(range) => {
+                    // Scan the history without the lock, then add the changes that were published during the scan.
+                    drop(inner);
+                    let backlog = self.scan(&selector, &range, Vec::new());
+                    drop(range);
+                    let inner = self.lock_for_new_watch()?;
+                    let tail = inner.history.since(current);
+                    let backlog = tail.and_then(|tail| self.scan(&selector, &tail, backlog?));
+                    return Ok(self.add_watch(inner, selector, after, backlog));
+                }
+                None => (after, Some(ResetReason::Compacted)),
+            },
         };
-        let mut core = self.lock();
-        let opening = Opening::with_snapshot(Revision(0), self.view(), reset);
-        self.open(&mut core, filter, Backlog::default(), opening)
+        let view = self.view();
+        let mut watch = self.add_watch(inner, selector, position, Some(Vec::new()));
+        watch.initial_snapshot = Some((view, reset));
+        Ok(watch)
+    }
+
+    /// Appends the matching changes of `range` to `backlog`. Returns `None` if there are too many.
+    fn scan(&self, selector: &Selector, range: &HistoryRange, mut backlog: Vec<ChangeRef>) -> Option<Vec<ChangeRef>> {
+        for (offset, change) in range.iter().filter(|(_, change)| selector.covers(change.key())) {
+            backlog.extend(ChangeRef::new(selector, offset, change, key_hash(change)));
+            if backlog.len() > self.limits.queue_changes {
+                return None;
+            }
+        }
+        Some(backlog)
+    }
+
+    /// Adds a watch to the group of its selector. If `backlog` is `None`, the watch starts out lagged at `position`.
+    fn add_watch(
+        self: &Arc<Self>,
+        mut inner: MutexGuard<'_, Inner>,
+        selector: Selector,
+        position: Revision,
+        backlog: Option<Vec<ChangeRef>>,
+    ) -> Watch {
+        let inner = &mut *inner;
+        let group_id = inner.index.get(&selector).unwrap_or_else(|| {
+            let selector = Arc::new(selector);
+            let id = inner.groups.insert(WatcherGroup::new(Arc::clone(&selector)));
+            inner.index.insert(selector, id);
+            id
+        });
+        let (group, history) = (&mut inner.groups[group_id], &mut inner.history);
+        let is_lagged = backlog.is_none();
+        let id = group.join(backlog.unwrap_or_default(), history);
+        if is_lagged {
+            let point = ResumePoint {
+                revision: position,
+                diff_base: None,
+            };
+            group.set_state(id, WatcherState::Lagged(point), history);
+            inner.overflows += 1;
+        }
+        inner.overflows += group.enforce_limits(history, &self.limits);
+        self.watch_count.fetch_add(1, Ordering::Relaxed);
+        Watch {
+            hub: Arc::clone(self),
+            group_id,
+            id,
+            selector: Arc::clone(&group.selector),
+            notify: Arc::clone(&group.notify),
+            position,
+            initial_snapshot: None,
+            diff_base: None,
+            is_drained: false,
+        }
     }
 
     /// Returns the number of open watches.
     #[must_use]
     pub fn watches(&self) -> usize {
-        self.open.load(Ordering::Relaxed)
+        self.watch_count.load(Ordering::Relaxed)
     }
 
     /// Returns the hub's metrics.
     #[must_use]
     pub fn stats(&self) -> HubStats {
-        let core = self.lock();
+        let inner = self.lock();
         HubStats {
-            watches: core.index.len(),
-            lagged: self.counters.lagged(),
-            resets: self.counters.resets(),
-            queued_bytes: self.counters.queued_bytes(),
-            history_changes: core.history.changes(),
-            history_bytes: core.history.bytes(),
-            history_floor: core.history.floor(),
+            watches: self.watches(),
+            overflows: inner.overflows,
+            resets: inner.resets,
+            queued_bytes: inner.groups.iter().map(|(_, group)| group.unread_bytes as u64).sum(),
+            history_changes: inner.history.len,
+            history_bytes: inner.history.bytes,
+            compacted_revision: inner.history.compacted_revision,
         }
     }
 
-    /// Makes `view` current, queues its changes and wakes the affected watchers.
-    fn advance(&self, mut core: MutexGuard<'_, Core>, view: Arc<View>, next: Next) {
-        let applied = view.applied;
-        let revision = view.state.revision();
-        // Update the view first: a watcher that receives a revision must find it in the view.
-        let older = self.view.swap(view);
-        debug_assert!(older.state.revision() <= revision, "revisions never go back");
-        core.publications += 1;
-        let mut publication = Publication {
-            number: core.publications,
-            limits: &self.limits,
-            counters: &self.counters,
-            touched: Vec::new(),
-        };
-        let gone = match next {
-            Next::Changes(records) => {
-                core.index.offer(&records, &mut publication);
-                core.history.append(records)
-            }
-            Next::Difference(records) => {
-                core.index.offer(&records, &mut publication);
-                core.history.restart(revision)
-            }
-        };
-        self.settled.store(revision.0, Ordering::Release);
-        drop(core);
-        self.applied.send_replace(applied);
-        for group in publication.touched {
-            group.wake();
+    fn revision(&self) -> Revision {
+        self.view.load().state.revision()
+    }
+
+    fn lock_for_new_watch(&self) -> Result<MutexGuard<'_, Inner>, WatchError> {
+        let (inner, limit) = (self.lock(), self.limits.watches);
+        if self.watches() >= limit {
+            return Err(WatchError::TooMany { limit });
         }
-        // Dropping large values takes time, so do it after releasing the lock and waking the watchers.
-        drop((older, gone));
+        Ok(inner)
     }
 
-    /// Opens a watch after a revision. Scans the history without the lock, then takes the lock to add the changes
-    /// published meanwhile and to join the group, so that no change is missed.
-    fn resume(self: &Arc<Self>, filter: Filter, after: Revision) -> Result<Watch, WatchError> {
-        let (range, scanned) = {
-            let mut core = self.lock();
-            self.check_watch_limit(&core)?;
-            let view = self.view();
-            let present = view.state.revision();
-            if after > present {
-                return Err(WatchError::RevisionInFuture { asked: after, present });
-            }
-            match core.history.since(after) {
-                Some(range) => (range, present),
-                None => {
-                    let opening = Opening::with_snapshot(after, view, Some(ResetReason::Compacted));
-                    return self.open(&mut core, filter, Backlog::default(), opening);
-                }
-            }
-        };
-        let mut backlog = Backlog::default();
-        let missed = range.records().filter(|record| filter.covers(record.key()));
-        backlog.offer(&filter, missed, &self.limits);
-
-        let mut core = self.lock();
-        match core.history.since(scanned) {
-            Some(rest) => {
-                let missed = rest.records().filter(|record| filter.covers(record.key()));
-                backlog.offer(&filter, missed, &self.limits);
-            }
-            None => backlog = Backlog::lagged(after),
-        }
-        self.open(&mut core, filter, backlog, Opening::at(after))
-    }
-
-    fn check_watch_limit(&self, core: &Core) -> Result<(), WatchError> {
-        let limit = self.limits.watches;
-        if core.index.len() < limit {
-            Ok(())
-        } else {
-            Err(WatchError::TooMany { limit })
-        }
-    }
-
-    fn open(
-        self: &Arc<Self>,
-        core: &mut Core,
-        filter: Filter,
-        backlog: Backlog,
-        opening: Opening,
-    ) -> Result<Watch, WatchError> {
-        self.check_watch_limit(core)?;
-        self.counters.queued(backlog.size().bytes);
-        if backlog.is_lagged() {
-            self.counters.count_lagged(1);
-        }
-        if opening.is_reset() {
-            self.counters.count_reset();
-        }
-        let number = core.opened;
-        core.opened += 1;
-        let group = core.index.insert(number, filter, backlog);
-        self.open.store(core.index.len(), Ordering::Relaxed);
-        Ok(Watch::new(Arc::clone(self), number, group, opening))
-    }
-
-    pub(super) fn close(&self, number: u64, group: &WatcherGroup) {
-        let mut core = self.lock();
-        core.index.remove(number, group, &self.counters);
-        self.open.store(core.index.len(), Ordering::Relaxed);
-    }
-
-    /// Advances a lagged watch to the current state, and returns that state with the changes that the watcher missed.
-    /// The changes come from the history or, after compaction, from a diff against a state that the watcher has
-    /// received. Without such a state, the changes are `None` and the watcher needs a snapshot.
-    pub(super) fn catch_up(
-        &self,
-        number: u64,
-        group: &WatcherGroup,
-        lag: Lag,
-        sent: Option<Arc<View>>,
-    ) -> (Arc<View>, Option<Vec<WatchChange>>) {
-        let (view, range) = {
-            let core = self.lock();
-            group.skip_to_end(number);
-            (self.view(), core.history.since(lag.after))
-        };
-        let changes = match (range, lag.since.or(sent)) {
-            (Some(range), _) => Some(group.filter.coalesce(range.records())),
-            (None, Some(older)) => Some(group.filter.to_watch_changes(&view.state.changes_since(&older.state))),
-            (None, None) => {
-                self.counters.count_reset();
-                None
-            }
-        };
-        (view, changes)
-    }
-
-    /// Returns the last revision whose changes are queued for all watches that they match.
-    pub(super) fn settled(&self) -> Revision {
-        Revision(self.settled.load(Ordering::Acquire))
-    }
-
-    pub(super) fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Core> {
-        // No code under this lock panics in the middle of a change, so the data is consistent even if a thread has
-        // panicked.
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
-/// The changes from the current state to the next one.
-enum Next {
-    /// The changes of applied entries, which are also appended to the history.
-    Changes(Vec<Arc<Record>>),
-    /// The difference to an installed snapshot. The revisions in between are unknown, so the history restarts.
-    Difference(Vec<Arc<Record>>),
+impl Inner {
+    /// Adds the offsets of the changes from `start` on to the groups that they affect. Returns the groups' notifiers.
+    fn index_changes(&mut self, start: Offset, diff_base: Option<&Arc<View>>, limits: &HubLimits) -> Vec<Arc<Notify>> {
+        let mut to_wake = Vec::new();
+        if self.groups.is_empty() {
+            return to_wake;
+        }
+        let history = &mut self.history;
+        let mut group_ids = Vec::new();
+        for offset in start..history.end {
+            // Consecutive changes often belong to the same service, and then share one lookup.
+            let key = history.get(offset).key();
+            let previous = (offset > start).then(|| history.get(offset - 1).key());
+            if previous.is_none_or(|previous| previous.service != key.service || previous.namespace != key.namespace) {
+                group_ids.clear();
+                let candidates = self.index.candidates(key);
+                group_ids.extend(candidates.filter(|&id| self.groups[id].selector.covers(key)));
+            }
+            if group_ids.is_empty() {
+                continue;
+            }
+            let key_hash = key_hash(history.get(offset));
+            for &id in &group_ids {
+                let group = &mut self.groups[id];
+                if group.has_cursors()
+                    && let Some(mut change) = ChangeRef::new(&group.selector, offset, history.get(offset), key_hash)
+                {
+                    if !group.has_changes_from(start) {
+                        to_wake.push(Arc::clone(&group.notify));
+                    }
+                    change.diff_base = diff_base.cloned();
+                    group.push(change, history);
+                    self.overflows += group.enforce_limits(history, limits);
+                }
+            }
+        }
+        to_wake
+    }
+}
+
+/// An open watch. Dropping it closes the watch.
+pub struct Watch {
+    hub: Arc<Hub>,
+    group_id: GroupId,
+    id: WatcherId,
+    selector: Arc<Selector>,
+    notify: Arc<Notify>,
+    /// The revision of the last delivery, or the start revision.
+    position: Revision,
+    initial_snapshot: Option<(Arc<View>, Option<ResetReason>)>,
+    /// The state after the snapshot or catch-up that is being sent. If the history is compacted in the meantime, the
+    /// watcher receives a diff against this state instead of another snapshot.
+    diff_base: Option<Arc<View>>,
+    is_drained: bool,
+}
+
+impl Watch {
+    /// Waits for the next delivery. The caller must have sent the previous one. Cancel-safe.
+    pub async fn next(&mut self) -> Delivery {
+        let notify = Arc::clone(&self.notify);
+        loop {
+            // Subscribe before reading, so that no wakeup is lost.
+            let notification = notify.notified();
+            if let Some(delivery) = self.try_next() {
+                return delivery;
+            }
+            notification.await;
+        }
+    }
+
+    /// Returns the next delivery if one is ready. The caller must have sent the previous one.
+    pub fn try_next(&mut self) -> Option<Delivery> {
+        self.is_drained = false;
+        if let Some((view, reset)) = self.initial_snapshot.take() {
+            return Some(self.snapshot(view, reset));
+        }
+        let diff_base = self.diff_base.take();
+        let result = {
+            let Inner { groups, history, .. } = &mut *self.hub.lock();
+            groups[self.group_id].next_step(self.id, history, &self.hub.limits)
+        };
+        let step = match result {
+            Ok(step) => step?,
+            Err(point) => return self.catch_up(point.revision, point.diff_base.or(diff_base)),
+        };
+        self.position = step.revision;
+        self.is_drained = step.is_last;
+        Some(Delivery::Changes {
+            changes: step.changes,
+            revision: step.revision,
+        })
+    }
+
+    /// Moves a lagged watch to the current state. Returns `None` if the net effect on its view is empty.
+    fn catch_up(&mut self, after: Revision, diff_base: Option<Arc<View>>) -> Option<Delivery> {
+        let (view, range) = {
+            let Inner { groups, history, .. } = &mut *self.hub.lock();
+            groups[self.group_id].set_state(self.id, WatcherState::Active(history.end), history);
+            (self.hub.view(), history.since(after))
+        };
+        let changes = match (range, diff_base) {
+            (Some(range), _) => filter::coalesce(&self.selector, range.iter().map(|(_, change)| change)),
+            (None, Some(base)) => filter::coalesce(&self.selector, &view.state.changes_since(&base.state)),
+            (None, None) => return Some(self.snapshot(view, Some(ResetReason::Lagged))),
+        };
+        self.position = view.state.revision();
+        if changes.is_empty() {
+            return None;
+        }
+        self.diff_base = Some(view);
+        Some(Delivery::Changes {
+            changes: changes.into(),
+            revision: self.position,
+        })
+    }
+
+    fn snapshot(&mut self, view: Arc<View>, reset: Option<ResetReason>) -> Delivery {
+        if reset.is_some() {
+            self.hub.lock().resets += 1;
+        }
+        let state = view.state.clone();
+        self.position = state.revision();
+        self.diff_base = Some(view);
+        Delivery::Snapshot { state, reset }
+    }
+
+    /// Returns the revision through which the watcher has received all matching changes, or 0 before its first
+    /// snapshot. The position also advances with unrelated writes, and never decreases.
+    #[must_use]
+    pub fn position(&self) -> Revision {
+        if self.initial_snapshot.is_some() {
+            return self.position;
+        }
+        let inner = self.hub.lock();
+        let point = inner.groups[self.group_id].resume_point(self.id, &inner.history);
+        let revision = point.map_or_else(|| self.hub.revision(), |point| point.revision);
+        revision.max(self.position)
+    }
+
+    /// Returns whether the watcher has received all matching changes that were published before this call.
+    #[must_use]
+    pub fn is_up_to_date(&self) -> bool {
+        let current = self.hub.revision();
+        // The first comparison avoids the lock.
+        self.position >= current || self.position() >= current
+    }
+
+    /// Returns whether the last delivery was a regular step that left no unread changes.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        self.is_drained
+    }
+
+    /// Returns the selector of the watch.
+    #[must_use]
+    pub fn selector(&self) -> &Arc<Selector> {
+        &self.selector
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        let mut inner = self.hub.lock();
+        let Inner { groups, history, .. } = &mut *inner;
+        let group = &mut groups[self.group_id];
+        let point = group.resume_point(self.id, history);
+        group.leave(self.id, history);
+        if group.is_empty() {
+            groups.remove(self.group_id);
+            inner.index.remove(&self.selector, self.group_id);
+        }
+        self.hub.watch_count.fetch_sub(1, Ordering::Relaxed);
+        drop(inner);
+        // The resume point may own a replaced state, which is too slow to free under the lock.
+        drop(point);
+    }
+}
+
+impl fmt::Debug for Watch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch")
+            .field("selector", &self.selector)
+            .field("position", &self.position)
+            .finish_non_exhaustive()
+    }
 }

@@ -5,22 +5,12 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use super::{limits::HubLimits, record::Record};
 use crate::{
     model::{
         Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, Match, MatchField, MatchOp, Metadata, Namespace,
         Revision, Scope, Selector, ServiceName, Status, Tags,
     },
     registry::{Change, RemoveReason},
-};
-
-/// Limits that allow three waiting changes for each watcher.
-pub(super) const LIMITS: HubLimits = HubLimits {
-    history_changes: 0,
-    history_bytes: 0,
-    queue_changes: 3,
-    queue_bytes: 1 << 20,
-    watches: 0,
 };
 
 pub(super) fn spec(service: &str, id: &str, zone: &str) -> InstanceSpec {
@@ -55,7 +45,7 @@ pub(super) fn instance(spec: InstanceSpec, revision: u64) -> Instance {
     }
 }
 
-fn side(service: &str, id: &str, zone: &str, revision: u64) -> Option<Arc<Instance>> {
+fn record(service: &str, id: &str, zone: &str, revision: u64) -> Option<Arc<Instance>> {
     Some(Arc::new(instance(spec(service, id, zone), revision)))
 }
 
@@ -63,7 +53,7 @@ pub(super) fn put(revision: u64, service: &str, id: &str, zone: &str) -> Change 
     Change {
         revision: Revision(revision),
         before: None,
-        after: side(service, id, zone, revision),
+        after: record(service, id, zone, revision),
         reason: None,
     }
 }
@@ -71,8 +61,8 @@ pub(super) fn put(revision: u64, service: &str, id: &str, zone: &str) -> Change 
 pub(super) fn replaced(revision: u64, service: &str, id: &str, from: &str, to: &str) -> Change {
     Change {
         revision: Revision(revision),
-        before: side(service, id, from, revision - 1),
-        after: side(service, id, to, revision),
+        before: record(service, id, from, revision - 1),
+        after: record(service, id, to, revision),
         reason: None,
     }
 }
@@ -80,14 +70,10 @@ pub(super) fn replaced(revision: u64, service: &str, id: &str, from: &str, to: &
 pub(super) fn removed(revision: u64, service: &str, id: &str, zone: &str, reason: RemoveReason) -> Change {
     Change {
         revision: Revision(revision),
-        before: side(service, id, zone, revision - 1),
+        before: record(service, id, zone, revision - 1),
         after: None,
         reason: Some(reason),
     }
-}
-
-pub(super) fn record(change: Change) -> Arc<Record> {
-    Arc::new(Record::new(change, None))
 }
 
 pub(super) fn all() -> Selector {

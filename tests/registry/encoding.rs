@@ -538,7 +538,7 @@ proptest! {
         let raw_response = raw::WatchResponse::decode(message.encode_to_vec().as_slice()).unwrap();
         prop_assert_eq!(raw_response.encode_to_vec(), message.encode_to_vec());
         let sent = raw::SharedWatchResponse {
-            changes: raw::changes_field(&raw_response.changes),
+            shared: raw::WatchResponse { changes: raw_response.changes, ..Default::default() }.encode_to_vec().into(),
             rest: raw::WatchResponse { changes: Vec::new(), ..raw_response },
         };
         prop_assert_eq!(sent.encoded_len(), message.encoded_len());

@@ -175,25 +175,25 @@ fn list_100((registry, selector): (Registry, Selector)) -> (Registry, Vec<u8>) {
     (registry, black_box(answer.encode_to_vec()))
 }
 
-struct Watched {
+struct WatchFixture {
     registry: Registry,
     hub: Arc<Hub>,
     watches: Vec<Watch>,
     applied: Applied,
 }
 
-fn to_deliver(watchers: usize) -> Watched {
+fn to_deliver(watchers: usize) -> WatchFixture {
     let mut registry = filled(10_000);
     let hub = Hub::new(HubLimits::default());
     hub.replace(registry.state().clone(), LogIndex(10));
     let mut watches: Vec<Watch> = (0..watchers)
         .map(|_| {
             hub.watch(service(7), Start::Now)
-                .expect("the limit of watches is higher")
+                .expect("the watch limit is not reached")
         })
         .collect();
     for watch in &mut watches {
-        assert!(watch.next().now_or_never().is_none(), "no change has been published");
+        assert!(watch.next().now_or_never().is_none(), "unexpected delivery");
     }
     let mut changed = instance(7 * PER_SERVICE);
     changed.version = "1.2.4".into();
@@ -203,7 +203,7 @@ fn to_deliver(watchers: usize) -> Watched {
     };
     let applied = registry.apply(&proposal(Vec::new(), vec![decode_register(&request.encode_to_vec())]).entry);
     assert_eq!(applied.changes.len(), 1);
-    Watched {
+    WatchFixture {
         registry,
         hub,
         watches,
@@ -214,16 +214,16 @@ fn to_deliver(watchers: usize) -> Watched {
 // Publishes one change and delivers it to 1,000 watchers.
 #[library_benchmark]
 #[bench::of_one_service(args = (WATCHERS), setup = to_deliver)]
-fn deliver_to_1000(mut watched: Watched) -> Watched {
-    let changes = std::mem::take(&mut watched.applied.changes);
-    watched
+fn deliver_to_1000(mut fixture: WatchFixture) -> WatchFixture {
+    let changes = std::mem::take(&mut fixture.applied.changes);
+    fixture
         .hub
-        .publish(watched.registry.state().clone(), LogIndex(11), changes);
-    for watch in &mut watched.watches {
+        .publish(fixture.registry.state().clone(), LogIndex(11), changes);
+    for watch in &mut fixture.watches {
         let delivery = watch.next().now_or_never();
         assert!(black_box(delivery).is_some());
     }
-    watched
+    fixture
 }
 
 library_benchmark_group!(

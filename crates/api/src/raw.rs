@@ -7,7 +7,7 @@
 use bytes::{Buf, BufMut, Bytes};
 use prost::{
     DecodeError, Message,
-    encoding::{self, DecodeContext, WireType},
+    encoding::{DecodeContext, WireType},
 };
 use tonic_types::pb::Status;
 
@@ -101,29 +101,20 @@ pub struct WatchResponse {
     pub status: Option<Status>,
 }
 
-/// A `roster.v1.WatchResponse` as the server sends it. Watchers that receive the same changes share their encoded bytes
-/// ([`changes_field`]), which follow the other fields. Protobuf allows fields in any order. A decoded message has all
-/// changes in `rest`.
+/// A `roster.v1.WatchResponse` as the server sends it: the concatenation of two partial messages, which Protobuf
+/// decoders merge. A decoded message has all fields in `rest`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SharedWatchResponse {
-    /// All fields except the shared changes.
+    /// The fields that aren't in `shared`.
     pub rest: WatchResponse,
-    /// The encoded `changes` field with the shared changes.
-    pub changes: Bytes,
-}
-
-/// Returns the encoded `changes` field of a [`WatchResponse`] with these encoded changes.
-#[must_use]
-pub fn changes_field(changes: &[Bytes]) -> Bytes {
-    let mut field = Vec::with_capacity(encoding::bytes::encoded_len_repeated(4, changes));
-    encoding::bytes::encode_repeated(4, changes, &mut field);
-    field.into()
+    /// The fields that are the same for many watchers, encoded once.
+    pub shared: Bytes,
 }
 
 impl Message for SharedWatchResponse {
     fn encode_raw(&self, buf: &mut impl BufMut) {
         self.rest.encode_raw(buf);
-        buf.put_slice(&self.changes);
+        buf.put_slice(&self.shared);
     }
 
     fn merge_field(
@@ -137,12 +128,12 @@ impl Message for SharedWatchResponse {
     }
 
     fn encoded_len(&self) -> usize {
-        self.rest.encoded_len() + self.changes.len()
+        self.rest.encoded_len() + self.shared.len()
     }
 
     fn clear(&mut self) {
         self.rest.clear();
-        self.changes.clear();
+        self.shared.clear();
     }
 }
 

@@ -1,85 +1,94 @@
 //! Many watches on one stream.
 //!
-//! One task reads the requests and owns a task for each watch. All tasks share one [`ResponseSender`]. If the client
-//! half-closes the stream, the watches continue, and the stream closes when the last watch terminates.
+//! One task reads the requests and owns a task for each watch. If the client half-closes the stream, the watches
+//! continue, and the stream closes when the last watch terminates.
 //!
-//! The task that reads the requests also sends the CANCELED message of each watch, after it has removed the watch from
-//! its list. A client that has received this message can therefore reuse the watch id immediately.
+//! A watch id is released before its CANCELED message is sent, so the client can reuse the id immediately.
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::future::{AbortHandle, Abortable};
 use tokio::{task::JoinSet, time::Instant};
-use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use super::{
     super::{
-        call::{CALL_MAX, Freshness, ResponseSender, ResponseStream, header},
-        status::{CallKind, bad_read, detail, stream_error},
+        call::{CALL_MAX, Freshness, ResponseStream, header},
+        status::{bad_read, stream_error},
     },
-    MESSAGES_WAITING_MAX,
-    running_watch::{RunningWatch, WatchEnd},
+    STREAM_BUFFER, Sender, api_error,
+    running_watch::RunningWatch,
 };
 use crate::{
     model::limits::WATCHES_PER_STREAM_MAX,
     node::{Node, NodeError},
     wire::{
-        ApiError, FieldErrors, Path, Reason, raw,
+        ApiError, FieldErrors, Path, Reason,
+        raw::SharedWatchResponse,
         request::{self, WatchMany},
         v1,
     },
 };
 
-/// The maximum time that CANCELED messages wait for buffer space when the node stops.
-const CANCELED_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The maximum time that CANCELED messages wait for buffer space when the node shuts down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves many watches on one stream.
 pub(in super::super) fn many(
     node: Node,
     requests: Streaming<v1::WatchManyRequest>,
-) -> ResponseStream<raw::SharedWatchResponse> {
-    ResponseStream::spawn(MESSAGES_WAITING_MAX, |responses| async move {
-        let stream = WatchManyStream {
+) -> ResponseStream<SharedWatchResponse> {
+    ResponseStream::spawn(STREAM_BUFFER, |tx| async move {
+        let stop = node.stopping();
+        let mut stream = WatchManyStream {
             node,
-            responses: responses.clone(),
-            open: BTreeMap::new(),
+            tx,
+            watches: BTreeMap::new(),
             tasks: JoinSet::new(),
         };
-        if let Err(status) = stream.serve(requests).await {
-            responses.end_with(status);
+        let timeout = async {
+            stop.cancelled().await;
+            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+        };
+        let result = tokio::select! {
+            result = stream.serve(requests) => result,
+            () = timeout => Err(api_error(NodeError::ShuttingDown).into_status()),
+        };
+        if let Err(status) = result {
+            stream.tx.end_with(status);
         }
     })
 }
 
 struct WatchManyStream {
     node: Node,
-    responses: ResponseSender<raw::SharedWatchResponse>,
-    /// The open watches by id, with the tokens that cancel them.
-    open: BTreeMap<i64, CancellationToken>,
-    /// One task per watch. Each returns the watch id and the reason why the watch terminated.
-    tasks: JoinSet<(i64, WatchEnd)>,
+    tx: Sender,
+    /// The open watches by id.
+    watches: BTreeMap<i64, AbortHandle>,
+    /// One task per watch. Each returns the watch id and its error, which is `None` if the watch was canceled.
+    tasks: JoinSet<(i64, Option<Box<ApiError>>)>,
 }
 
 impl WatchManyStream {
-    async fn serve(mut self, mut requests: Streaming<v1::WatchManyRequest>) -> Result<(), Status> {
+    async fn serve(&mut self, mut requests: Streaming<v1::WatchManyRequest>) -> Result<(), Status> {
         let stop = self.node.stopping();
-        let mut reading = true;
-        while reading || !self.tasks.is_empty() {
+        let mut half_closed = false;
+        while !half_closed || !self.tasks.is_empty() {
             tokio::select! {
                 () = stop.cancelled() => {
-                    self.send_all_canceled().await;
-                    return Err(detail(NodeError::ShuttingDown, CallKind::Read).into_status());
-                }
-                () = self.responses.closed() => return Ok(()),
-                Some(ended) = self.tasks.join_next(), if !self.tasks.is_empty() => {
-                    // Joining can't fail, because a panic aborts the process.
-                    if let Ok((watch_id, end)) = ended {
-                        self.open.remove(&watch_id);
-                        self.unless_stopped(self.send_end(watch_id, end)).await;
+                    self.tasks.shutdown().await;
+                    for &watch_id in self.watches.keys() {
+                        self.send_canceled(watch_id, Some(api_error(NodeError::ShuttingDown))).await;
                     }
+                    return Err(api_error(NodeError::ShuttingDown).into_status());
                 }
-                request = requests.message(), if reading => match request.map_err(stream_error)? {
-                    None => reading = false,
+                // Joining can't fail, because a panic aborts the process.
+                Some(Ok((watch_id, error))) = self.tasks.join_next() => {
+                    self.watches.remove(&watch_id);
+                    self.send_canceled(watch_id, error).await;
+                }
+                request = requests.message(), if !half_closed => match request.map_err(stream_error)? {
+                    None => half_closed = true,
                     Some(request) => self.handle(request::watch_many(request).map_err(bad_read)?).await,
                 }
             }
@@ -88,121 +97,58 @@ impl WatchManyStream {
     }
 
     async fn handle(&mut self, request: WatchMany) {
-        let (watch_id, wanted) = match request {
-            WatchMany::Create { watch_id, watch } => (watch_id, watch),
+        match request {
+            WatchMany::Create { watch_id, watch } => {
+                if let Err(error) = self.create(watch_id, watch) {
+                    // Waiting for buffer space applies backpressure to a client that doesn't read.
+                    self.send_canceled(watch_id, Some(error)).await;
+                }
+            }
             WatchMany::Cancel { watch_id } => {
-                // If the watch has already terminated, the client has been sent CANCELED.
-                if let Some(cancel) = self.open.get(&watch_id) {
-                    cancel.cancel();
-                }
-                return;
-            }
-        };
-        match self.check(watch_id, wanted) {
-            // Waiting for buffer space stops a client that doesn't read from sending more requests.
-            Err(detail) => self.unless_stopped(self.send_canceled(watch_id, Some(detail))).await,
-            Ok(wanted) => {
-                let cancel = CancellationToken::new();
-                self.open.insert(watch_id, cancel.clone());
-                let (node, responses) = (self.node.clone(), self.responses.clone());
-                self.tasks
-                    .spawn(async move { (watch_id, run_watch(node, responses, watch_id, wanted, cancel).await) });
-            }
-        }
-    }
-
-    fn check(
-        &self,
-        watch_id: i64,
-        wanted: Result<request::Watch, FieldErrors>,
-    ) -> Result<request::Watch, Box<ApiError>> {
-        let wanted = wanted.map_err(|errors| Box::new(ApiError::from(errors)))?;
-        if self.open.contains_key(&watch_id) {
-            let create = Path::Root.field("create");
-            let problem = "is already used by an open watch";
-            let refused = FieldErrors::one(&create.field("watch_id"), problem);
-            return Err(Box::new(refused.into()));
-        }
-        if self.open.len() >= WATCHES_PER_STREAM_MAX {
-            let problem = format!("too many watches on this stream: the limit is {WATCHES_PER_STREAM_MAX}");
-            let mut detail = ApiError::new(Reason::TooManyWatches, problem);
-            detail.quota = Some(("stream".into(), format!("{WATCHES_PER_STREAM_MAX} watches")));
-            return Err(Box::new(detail));
-        }
-        Ok(wanted)
-    }
-
-    /// Waits until a message is sent. When the node stops, waits for at most [`CANCELED_WAIT_MAX`] more.
-    async fn unless_stopped(&self, sent: impl Future<Output = ()>) {
-        let stop = self.node.stopping();
-        let timed_out = async {
-            stop.cancelled().await;
-            tokio::time::sleep(CANCELED_WAIT_MAX).await;
-        };
-        tokio::select! {
-            () = timed_out => {}
-            () = sent => {}
-        }
-    }
-
-    /// Sends CANCELED for every watch when the node stops. Gives up after [`CANCELED_WAIT_MAX`].
-    async fn send_all_canceled(&mut self) {
-        let all_ended = async {
-            while let Some(ended) = self.tasks.join_next().await {
-                if let Ok((watch_id, end)) = ended {
-                    self.send_end(watch_id, end).await;
+                if let Some(watch) = self.watches.get(&watch_id) {
+                    watch.abort();
                 }
             }
-        };
-        // A client that doesn't read misses these messages. The status of the stream has the same information.
-        let _in_time = tokio::time::timeout(CANCELED_WAIT_MAX, all_ended).await;
-    }
-
-    async fn send_end(&self, watch_id: i64, end: WatchEnd) {
-        match end {
-            WatchEnd::Disconnected => {}
-            WatchEnd::Cancelled => self.send_canceled(watch_id, None).await,
-            WatchEnd::Failed(detail) => self.send_canceled(watch_id, Some(detail)).await,
         }
     }
 
-    async fn send_canceled(&self, watch_id: i64, why: Option<Box<ApiError>>) {
-        let Some(permit) = self.responses.reserve().await else {
-            return;
-        };
-        let asked_for = || tonic_types::pb::Status {
-            code: Code::Ok.into(),
-            ..Default::default()
-        };
-        let node = &self.node;
-        let rest = raw::WatchResponse {
-            watch_id,
-            header: header(node, node.revision(), Freshness::Stale(node.age())).encoded(),
-            kind: v1::watch_response::Kind::Canceled.into(),
-            status: Some(why.map_or_else(asked_for, |detail| (*detail).into_proto())),
-            ..raw::WatchResponse::default()
-        };
-        permit.send(raw::SharedWatchResponse {
-            rest,
-            ..raw::SharedWatchResponse::default()
+    fn create(&mut self, watch_id: i64, request: Result<request::Watch, FieldErrors>) -> Result<(), Box<ApiError>> {
+        let request = request.map_err(ApiError::from)?;
+        if self.watches.contains_key(&watch_id) {
+            let path = Path::Root.field("create");
+            let errors = FieldErrors::one(&path.field("watch_id"), "is already used by an open watch");
+            return Err(Box::new(errors.into()));
+        }
+        if self.watches.len() >= WATCHES_PER_STREAM_MAX {
+            let message = format!("too many watches on this stream: the limit is {WATCHES_PER_STREAM_MAX}");
+            let mut error = ApiError::new(Reason::TooManyWatches, message);
+            error.quota = Some(("stream".into(), format!("{WATCHES_PER_STREAM_MAX} watches")));
+            return Err(Box::new(error));
+        }
+        let (node, tx) = (self.node.clone(), self.tx.clone());
+        let (abort_handle, registration) = AbortHandle::new_pair();
+        self.watches.insert(watch_id, abort_handle);
+        self.tasks.spawn(async move {
+            let run = async {
+                match RunningWatch::open(node, watch_id, request, Instant::now() + CALL_MAX).await {
+                    Ok(watch) => watch.run(&tx).await,
+                    Err(error) => error,
+                }
+            };
+            (watch_id, Abortable::new(run, registration).await.ok())
         });
+        Ok(())
     }
-}
 
-async fn run_watch(
-    node: Node,
-    responses: ResponseSender<raw::SharedWatchResponse>,
-    watch_id: i64,
-    wanted: request::Watch,
-    cancel: CancellationToken,
-) -> WatchEnd {
-    let deadline = Instant::now() + CALL_MAX;
-    let opened = tokio::select! {
-        () = cancel.cancelled() => return WatchEnd::Cancelled,
-        opened = RunningWatch::open(node, watch_id, wanted, deadline) => opened,
-    };
-    match opened {
-        Ok(running) => running.run(&responses, &cancel).await,
-        Err(detail) => WatchEnd::Failed(detail),
+    /// Sends the last message of a watch. Its status is OK if there is no error.
+    async fn send_canceled(&self, watch_id: i64, error: Option<Box<ApiError>>) {
+        let Some(permit) = self.tx.reserve().await else { return };
+        let node = &self.node;
+        let mut response = SharedWatchResponse::default();
+        response.rest.watch_id = watch_id;
+        response.rest.header = header(node, node.revision(), Freshness::Stale(node.age())).encoded();
+        response.rest.kind = v1::watch_response::Kind::Canceled.into();
+        response.rest.status = Some(error.map(|error| error.into_proto()).unwrap_or_default());
+        permit.send(response);
     }
 }

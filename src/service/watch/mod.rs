@@ -1,45 +1,51 @@
 //! The Watch and WatchMany calls.
 //!
-//! A *step* is a set of changes that a client applies atomically: one revision, or several combined.
-//!
-//! Each watch is a task. It takes one step at a time from the hub, splits the step into messages, and sends them when
-//! the stream's buffer has space. The hub's queue limits what accumulates for a slow client. A client that reads
-//! nothing retains a few messages and at most one snapshot of the registry until its stream is closed.
+//! Each watch runs in a task that reads one step at a time from the hub, and sends it when the stream's buffer has
+//! space. A client that stops reading retains a few messages and at most one snapshot until its stream is closed.
 
+mod batching;
 mod many;
 mod running_watch;
-mod step;
 
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use self::running_watch::{RunningWatch, WatchEnd};
-use super::{call::ResponseStream, status::bad_read};
+pub(super) use self::many::many;
+use self::running_watch::RunningWatch;
+use super::{
+    call::{ResponseSender, ResponseStream},
+    status::{CallKind, bad_read, detail},
+};
 use crate::{
-    node::Node,
-    wire::{Path, raw, request, v1},
+    node::{Node, NodeError},
+    wire::{ApiError, Path, raw::SharedWatchResponse, request, v1},
 };
 
-pub(super) use self::many::many;
+/// The maximum number of messages that a stream buffers.
+const STREAM_BUFFER: usize = 4;
 
-/// The maximum number of messages that a stream buffers. They take little memory, because they share their records.
-const MESSAGES_WAITING_MAX: usize = 4;
+type Sender = ResponseSender<SharedWatchResponse>;
 
 /// Serves one watch on its own stream. If the watch can't start, the call fails.
 pub(super) async fn one(
     node: Node,
     request: v1::WatchRequest,
     deadline: Instant,
-) -> Result<ResponseStream<raw::SharedWatchResponse>, Status> {
-    let wanted = request::watch(request, &Path::Root).map_err(bad_read)?;
-    let opened = RunningWatch::open(node, 0, wanted, deadline)
-        .await
-        .map_err(|detail| (*detail).into_status())?;
-    Ok(ResponseStream::spawn(MESSAGES_WAITING_MAX, |responses| async move {
-        match opened.run(&responses, &CancellationToken::new()).await {
-            WatchEnd::Failed(detail) => responses.end_with(detail.into_status()),
-            WatchEnd::Cancelled | WatchEnd::Disconnected => {}
-        }
+) -> Result<ResponseStream<SharedWatchResponse>, Status> {
+    let request = request::watch(request, &Path::Root).map_err(bad_read)?;
+    let stop = node.stopping();
+    let watch = RunningWatch::open(node, 0, request, deadline).await;
+    let watch = watch.map_err(|error| error.into_status())?;
+    Ok(ResponseStream::spawn(STREAM_BUFFER, |tx| async move {
+        let error = tokio::select! {
+            biased;
+            () = stop.cancelled() => api_error(NodeError::ShuttingDown),
+            error = watch.run(&tx) => error,
+        };
+        tx.end_with(error.into_status());
     }))
+}
+
+fn api_error(error: NodeError) -> Box<ApiError> {
+    Box::new(detail(error, CallKind::Read))
 }

@@ -1,100 +1,58 @@
-//! An open watch, which turns the hub's deliveries into messages.
+//! Encodes the deliveries of one watch and sends them on its stream.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, pin::pin, time::Duration};
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use prost::Message as _;
 use tokio::{sync::mpsc::Permit, time::Instant};
-use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::{
     super::{
-        call::{Freshness, ResponseSender, SendError, header, stalled},
-        paging::fill_instances,
-        status::{CallKind, detail},
+        call::{Freshness, header, stalled},
+        paging::{fill, fill_instances},
     },
-    step::{CHANGES_MAX, CHANGES_MAX_BYTES, Part, next_changes, reset_to_proto},
+    Sender, api_error,
+    batching::{WINDOW_MIN, batching_window, is_busy, until_window_end},
 };
 use crate::{
-    model::{Revision, Selector},
+    model::{Position, Revision},
     node::{Node, NodeError},
     registry::State,
-    watch::{Changes, Delivery, ResetReason, Watch},
+    watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Watch, WatchChange},
     wire::{
         ApiError,
-        instance::encoded_put,
+        instance::{encoded_put, encoded_put_at, encoded_removal},
         member::encoded_position,
-        raw,
-        request::{self, WatchStart},
-        v1,
+        raw::{SharedWatchResponse, WatchResponse},
+        request,
+        time::duration_to_proto,
+        v1::{self, watch_response::Kind},
     },
 };
 
-/// The number of changes at which a step stops taking further queued revisions.
-const JOINED_MAX: usize = 1_000;
-/// The batching window grows by this much per open watch on the node. After sending changes, a watch waits out the
-/// window, so that its next message contains everything that happened meanwhile. An idle watch doesn't wait.
-const WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
-/// The maximum batching window.
-const WINDOW_MAX: Duration = Duration::from_millis(20);
-/// A watch counts as busy only if a delivery has at least this many changes.
-const BUSY_CHANGES: u32 = 4;
-/// A watch counts as busy only if its changes are at most this far apart on average. Busy watches get a longer
-/// batching window, which leaves more CPU time for writes.
-const BUSY_GAP: Duration = Duration::from_millis(2);
-/// Replaces `WINDOW_PER_WATCH` for a busy watch.
-const BUSY_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
-/// The maximum batching window of a busy watch.
-const BUSY_WINDOW_MAX: Duration = Duration::from_millis(50);
-/// The minimum batching window. A shorter one isn't worth a timer.
-const WINDOW_MIN: Duration = Duration::from_millis(1);
+/// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
+const CHANGES_MAX_BYTES: usize = 512 << 10;
+/// The maximum number of changes in one message.
+const CHANGES_MAX: usize = 5_000;
 /// The minimum interval between `max_age` checks.
 const AGE_CHECK_MIN: Duration = Duration::from_millis(5);
 
-/// The reason why a watch terminated.
-#[derive(Debug)]
-pub(super) enum WatchEnd {
-    /// The client cancelled the watch.
-    Cancelled,
-    /// The client has disconnected.
-    Disconnected,
-    /// The watch failed with an error to send to the client.
-    Failed(Box<ApiError>),
-}
+type Result<T> = std::result::Result<T, Box<ApiError>>;
 
-/// The last time at which the watcher was caught up, and the age of the node's state at that time.
-#[derive(Clone, Copy, Debug)]
-struct Complete {
-    at: Instant,
-    age: Option<Duration>,
-}
-
-#[derive(Debug)]
 pub(super) struct RunningWatch {
-    node: NodeHandle,
+    node: Node,
     watch_id: i64,
     watch: Watch,
-    selector: Arc<Selector>,
-    /// Whether the watch starts with a snapshot. If not, it immediately sends waiting changes or a progress message, so
-    /// that the client knows that the watch is open.
-    begins_with_snapshot: bool,
     progress_interval: Duration,
     max_age: Option<Duration>,
-    complete: Complete,
+    /// The header of the last message, reused to avoid allocations.
+    header: v1::Header,
     sent_at: Instant,
-    /// The batching window before the next message. Set only if the last delivery drained the queue.
-    batching_window: Option<Duration>,
-}
-
-/// A node whose debug output is only its name.
-#[derive(Clone)]
-struct NodeHandle(Node);
-
-impl std::fmt::Debug for NodeHandle {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.name().fmt(f)
-    }
+    /// The last time at which the watcher had no unread changes.
+    synced_at: Instant,
+    /// The age of the node's state at `synced_at`.
+    age_at_sync: Option<Duration>,
 }
 
 impl RunningWatch {
@@ -102,330 +60,302 @@ impl RunningWatch {
     ///
     /// # Errors
     /// The node's state is older than `max_age` and can't be refreshed, or the node rejects the watch.
-    pub(super) async fn open(
-        node: Node,
-        watch_id: i64,
-        wanted: request::Watch,
-        deadline: Instant,
-    ) -> Result<Self, Box<ApiError>> {
-        if too_old(&node, wanted.max_age) {
+    pub(super) async fn open(node: Node, watch_id: i64, request: request::Watch, deadline: Instant) -> Result<Self> {
+        if check_age(&node, request.max_age).is_err() {
             node.refresh_age(deadline).await;
-            if too_old(&node, wanted.max_age) {
-                return Err(no_quorum(&node));
-            }
+            check_age(&node, request.max_age)?;
         }
-        // Read the age before the watch starts. The state that the watch starts with can only be fresher.
-        let complete = Complete {
-            at: Instant::now(),
-            age: node.age(),
-        };
-        let opened = node.watch(wanted.selector.clone(), wanted.start, deadline).await;
-        let opened = opened.map_err(|error| Box::new(detail(error, CallKind::Read)))?;
+        // Read the age before opening the watch, so that the age is an upper bound for the initial state.
+        let (synced_at, age_at_sync) = (Instant::now(), node.age());
+        let watch = node.watch(request.selector, request.start, deadline).await;
         Ok(Self {
-            node: NodeHandle(node),
+            watch: watch.map_err(api_error)?,
+            header: header(&node, Revision(0), Freshness::Stale(None)).to_proto(),
+            node,
             watch_id,
-            watch: opened,
-            selector: Arc::new(wanted.selector),
-            begins_with_snapshot: wanted.start == WatchStart::Snapshot,
-            progress_interval: wanted.progress_interval,
-            max_age: wanted.max_age,
-            complete,
+            progress_interval: request.progress_interval,
+            max_age: request.max_age,
             sent_at: Instant::now(),
-            batching_window: None,
+            synced_at,
+            age_at_sync,
         })
     }
 
-    /// Sends messages until the watch terminates.
-    pub(super) async fn run(
-        mut self,
-        responses: &ResponseSender<raw::SharedWatchResponse>,
-        cancel: &CancellationToken,
-    ) -> WatchEnd {
-        let stop = self.node.0.stopping();
+    /// Sends messages until the watch fails. Dropping the future cancels the watch.
+    pub(super) async fn run(mut self, tx: &Sender) -> Box<ApiError> {
         let span = tracing::debug_span!("watch", id = self.watch_id);
-        let serve = async {
-            match self.serve(responses).await {
-                Ok(never) => match never {},
-                Err(end) => end,
-            }
-        };
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => shutting_down(),
-            () = cancel.cancelled() => WatchEnd::Cancelled,
-            () = responses.closed() => WatchEnd::Disconnected,
-            end = serve.instrument(span) => end,
-        }
+        let Err(error) = self.serve(tx).instrument(span).await;
+        error
     }
 
-    async fn serve(
-        &mut self,
-        responses: &ResponseSender<raw::SharedWatchResponse>,
-    ) -> Result<std::convert::Infallible, WatchEnd> {
-        if !self.begins_with_snapshot {
-            match self.watch.next_joined(JOINED_MAX).now_or_never() {
-                Some(delivery) => self.deliver(responses, delivery).await?,
-                None => self.send_progress(responses).await?,
-            }
+    async fn serve(&mut self, tx: &Sender) -> Result<Infallible> {
+        // The first message is sent immediately, to tell the client that the watch is open.
+        match self.watch.try_next() {
+            Some(delivery) => self.deliver(tx, delivery).await?,
+            None => self.send_progress(tx).await?,
         }
+        // Deliveries only postpone the deadlines, so the timer isn't reset until it fires.
+        let mut timer = pin!(tokio::time::sleep_until(self.next_deadline()?));
         loop {
-            self.wait_for_window().await;
-            let progress_at = self.sent_at + self.progress_interval;
-            let check_at = self.age_check_at()?;
-            let woken = tokio::select! {
-                // Deliver changes first, because progress must not overtake them.
+            tokio::select! {
                 biased;
-                delivery = self.watch.next_joined(JOINED_MAX) => Some(delivery),
-                () = tokio::time::sleep_until(progress_at.min(check_at)) => None,
-            };
-            match woken {
-                Some(delivery) => {
-                    self.deliver(responses, delivery).await?;
+                delivery = self.watch.next() => {
+                    self.deliver(tx, delivery).await?;
+                    check_age(&self.node, self.max_age)?;
                 }
-                None if Instant::now() >= progress_at => self.send_progress(responses).await?,
-                None => {}
+                () = &mut timer => {
+                    if self.sent_at.elapsed() >= self.progress_interval {
+                        self.send_progress(tx).await?;
+                    }
+                    timer.as_mut().reset(self.next_deadline()?);
+                }
             }
         }
     }
 
-    /// Waits for the batching window, if one is set. Watches with the same window continue at the same time, so that
-    /// those with equal selectors get the same step, which is then encoded only once.
-    async fn wait_for_window(&mut self) {
-        let Some(batching_window) = self.batching_window.take() else {
-            return;
+    /// Returns the time of the next progress message or age check. Fails if `max_age` is already exceeded.
+    fn next_deadline(&self) -> Result<Instant> {
+        let remaining = check_age(&self.node, self.max_age)?;
+        Ok((Instant::now() + age_check_delay(remaining)).min(self.sent_at + self.progress_interval))
+    }
+
+    /// Sends a delivery. If it drained the watch, also waits for the end of the batching window.
+    async fn deliver(&mut self, tx: &Sender, delivery: Delivery) -> Result<()> {
+        let (changes, revision) = match delivery {
+            Delivery::Snapshot { state, reset } => return self.send_snapshot(tx, &state, reset).await,
+            Delivery::Changes { changes, revision } => (changes, revision),
         };
-        if batching_window >= WINDOW_MIN {
-            tokio::time::sleep(until_window_end(self.node.0.uptime(), batching_window)).await;
+        let busy = is_busy(changes.len(), self.sent_at.elapsed());
+        let mut next = 0;
+        while next < changes.len() {
+            let permit = reserve(tx).await?;
+            let response = encode_step(&changes, &mut next, self.node.position(revision));
+            self.send(permit, revision, response);
         }
-    }
-
-    /// Returns the time of the next age check, or an error if the node's state is older than `max_age`.
-    fn age_check_at(&self) -> Result<Instant, WatchEnd> {
-        let Some(max_age) = self.max_age else {
-            return Ok(Instant::now() + request::PROGRESS_MAX);
-        };
-        match self.node.0.age() {
-            Some(age) if age <= max_age => Ok(Instant::now() + age_check_delay(max_age - age)),
-            _ => Err(WatchEnd::Failed(no_quorum(&self.node.0))),
+        drop(changes);
+        let window = batching_window(self.node.hub().watches(), busy);
+        if self.watch.is_drained() && window >= WINDOW_MIN {
+            tokio::time::sleep(until_window_end(self.node.uptime(), window)).await;
         }
-    }
-
-    async fn deliver(
-        &mut self,
-        responses: &ResponseSender<raw::SharedWatchResponse>,
-        delivery: Delivery,
-    ) -> Result<(), WatchEnd> {
-        match delivery {
-            Delivery::Snapshot { state, reset } => self.send_snapshot(responses, state, reset).await,
-            Delivery::Changes { changes, revision } => {
-                let has_all = self.watch.is_drained() && !self.watch.is_catching_up();
-                let busy = is_busy(changes.len(), self.sent_at.elapsed());
-                self.batching_window = has_all.then(|| batching_window(self.node.0.hub().watches(), busy));
-                self.send_changes(responses, &changes, revision).await
-            }
-        }
-    }
-
-    async fn send_snapshot(
-        &mut self,
-        responses: &ResponseSender<raw::SharedWatchResponse>,
-        state: State,
-        reset: Option<ResetReason>,
-    ) -> Result<(), WatchEnd> {
-        let revision = state.revision();
-        let mut reset = reset.map(reset_to_proto);
-        let mut after = None;
-        loop {
-            let permit = self.reserve(responses).await?;
-            let filled = fill_instances(&state, &self.selector, after, CHANGES_MAX, CHANGES_MAX_BYTES).await;
-            let filled = filled.map_err(|_stopping| shutting_down())?;
-            let mut message = self.message(v1::watch_response::Kind::Snapshot, revision, filled.more);
-            message.rest.changes = filled.elements.iter().map(|record| encoded_put(record)).collect();
-            message.rest.reset = reset.take();
-            self.send(permit, message);
-            if !filled.more {
-                return Ok(());
-            }
-            after = filled.elements.last().map(|record| record.key().clone());
-        }
-    }
-
-    async fn send_changes(
-        &mut self,
-        responses: &ResponseSender<raw::SharedWatchResponse>,
-        changes: &Changes,
-        revision: Revision,
-    ) -> Result<(), WatchEnd> {
-        let mut from = 0;
-        loop {
-            let permit = self.reserve(responses).await?;
-            let Part { shared, own, more } = next_changes(changes, &mut from);
-            let mut message = self.message(v1::watch_response::Kind::Changes, revision, more);
-            (message.changes, message.rest.changes) = (shared, own);
-            self.send(permit, message);
-            if !more {
-                return Ok(());
-            }
-        }
-    }
-
-    async fn send_progress(&mut self, responses: &ResponseSender<raw::SharedWatchResponse>) -> Result<(), WatchEnd> {
-        let permit = self.reserve(responses).await?;
-        let revision = self.watch.position();
-        let message = self.message(v1::watch_response::Kind::Progress, revision, false);
-        self.send(permit, message);
         Ok(())
     }
 
-    /// Waits until the stream's buffer has space. Callers build a message only after that.
-    async fn reserve<'o>(
-        &self,
-        responses: &'o ResponseSender<raw::SharedWatchResponse>,
-    ) -> Result<Permit<'o, raw::SharedWatchResponse>, WatchEnd> {
-        responses.reserve_in_time().await.map_err(|no_room| match no_room {
-            SendError::Disconnected => WatchEnd::Disconnected,
-            SendError::Stalled => WatchEnd::Failed(Box::new(stalled("watch"))),
-        })
-    }
-
-    /// Builds a message that brings the client's view to `revision`. With `more`, other messages of the same step
-    /// follow, and only the last of them has a position.
-    fn message(&mut self, kind: v1::watch_response::Kind, revision: Revision, more: bool) -> raw::SharedWatchResponse {
-        self.note_complete();
-        let node = &self.node.0;
-        let age = self.complete.age.map(|age| age + self.complete.at.elapsed());
-        let rest = raw::WatchResponse {
-            watch_id: self.watch_id,
-            header: header(node, revision, Freshness::Stale(age)).encoded(),
-            kind: kind.into(),
-            position: if more {
-                Bytes::new()
-            } else {
-                encoded_position(node.position(revision))
-            },
-            more,
-            ..raw::WatchResponse::default()
-        };
-        raw::SharedWatchResponse {
-            rest,
-            changes: Bytes::new(),
+    async fn send_snapshot(&mut self, tx: &Sender, state: &State, mut reset: Option<ResetReason>) -> Result<()> {
+        let position = self.node.position(state.revision());
+        let mut after = None;
+        loop {
+            let permit = reserve(tx).await?;
+            let page = fill_instances(state, self.watch.selector(), after, CHANGES_MAX, CHANGES_MAX_BYTES).await;
+            let page = page.map_err(|_| api_error(NodeError::ShuttingDown))?;
+            let changes = page.elements.iter().map(|instance| encoded_put(instance)).collect();
+            let mut response = new_response(Kind::Snapshot, changes, position, page.more);
+            response.rest.reset = reset.take().map(reset_to_proto);
+            self.send(permit, position.revision, response);
+            if !page.more {
+                return Ok(());
+            }
+            after = page.elements.last().map(|instance| instance.key().clone());
         }
     }
 
-    /// Updates the age of the view. If nothing is waiting for the watcher, the view is as old as the node's state.
-    /// Otherwise it keeps ageing from the last time at which nothing was waiting.
-    fn note_complete(&mut self) {
-        let node = &self.node.0;
-        // Read the age before the revision, so that a concurrent change can only overestimate the age.
-        let complete = Complete {
-            at: Instant::now(),
-            age: node.age(),
-        };
-        let present = node.revision();
-        if self.watch.position() >= present {
-            self.complete = complete;
+    async fn send_progress(&mut self, tx: &Sender) -> Result<()> {
+        let permit = reserve(tx).await?;
+        let position = self.node.position(self.watch.position());
+        let response = new_response(Kind::Progress, Vec::new(), position, false);
+        self.send(permit, position.revision, response);
+        Ok(())
+    }
+
+    /// Adds the watch id and the header to a response, and sends it.
+    fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
+        // Read the age before checking for unread changes, so that a concurrent write can only overestimate the age.
+        let (now, node_age) = (Instant::now(), self.node.age());
+        if self.watch.is_up_to_date() {
+            (self.synced_at, self.age_at_sync) = (now, node_age);
         }
-    }
-
-    fn send(&mut self, permit: Permit<'_, raw::SharedWatchResponse>, message: raw::SharedWatchResponse) {
-        permit.send(message);
-        self.sent_at = Instant::now();
+        let age = self.age_at_sync.map(|age| age + (now - self.synced_at));
+        self.header.age = age.map(duration_to_proto);
+        self.header.revision = revision.as_i64();
+        self.header.term = self.node.term().as_i64();
+        self.header.leader.clear();
+        if let Some(leader) = self.node.leader() {
+            self.header.leader.push_str(leader.name.as_str());
+        }
+        response.rest.header = self.header.encode_to_vec().into();
+        response.rest.watch_id = self.watch_id;
+        permit.send(response);
+        self.sent_at = now;
     }
 }
 
-/// Returns whether the change rate makes a watch busy. `after` is the time since the previous message.
-fn is_busy(changes: usize, after: Duration) -> bool {
-    let changes = u32::try_from(changes).unwrap_or(u32::MAX);
-    changes >= BUSY_CHANGES && after <= BUSY_GAP.saturating_mul(changes)
+/// Waits until the stream's buffer has space.
+async fn reserve(tx: &Sender) -> Result<Permit<'_, SharedWatchResponse>> {
+    // A disconnected client never receives the error, so only the timeout needs a message.
+    tx.reserve_in_time().await.map_err(|_| Box::new(stalled("watch")))
 }
 
-/// Returns the batching window. The cost of a change grows with the number of watches that receive it. Without
-/// batching, many watches would leave no processor time for writes, and each message would cost more than its content.
-fn batching_window(watches: usize, busy: bool) -> Duration {
-    let watches = u32::try_from(watches).unwrap_or(u32::MAX);
-    let (per_watch, max) = if busy {
-        (BUSY_WINDOW_PER_WATCH, BUSY_WINDOW_MAX)
-    } else {
-        (WINDOW_PER_WATCH, WINDOW_MAX)
+/// Returns a response without a watch id and a header. Only the last response of a step contains the position.
+fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool) -> SharedWatchResponse {
+    let rest = WatchResponse {
+        kind: kind.into(),
+        changes,
+        position: if more { Bytes::new() } else { encoded_position(position) },
+        more,
+        ..WatchResponse::default()
     };
-    per_watch.saturating_mul(watches).min(max)
+    SharedWatchResponse {
+        rest,
+        shared: Bytes::new(),
+    }
 }
 
-/// Returns the time until `uptime` reaches the next multiple of `batching_window`. Skips a multiple that is less than a
-/// quarter of `batching_window` away.
-fn until_window_end(uptime: Duration, batching_window: Duration) -> Duration {
-    let earliest = uptime + batching_window / 4;
-    let past_turn = Duration::from_nanos_u128(earliest.as_nanos() % batching_window.as_nanos().max(1));
-    earliest - past_turn + batching_window - uptime
+/// Encodes as many changes from index `next` on as fit into one response, and advances `next`.
+///
+/// A step that several watchers receive in a single response is encoded once. Other responses refer to the cached bytes
+/// of their records, so that slow clients don't retain copies.
+fn encode_step(changes: &Changes, next: &mut usize, position: Position) -> SharedWatchResponse {
+    let shared = match changes.encoded().get() {
+        Some(shared) => shared,
+        None => {
+            let remaining = changes[*next..].iter().map(encode_change);
+            let page = fill(remaining, CHANGES_MAX, CHANGES_MAX_BYTES, Bytes::len);
+            let count = page.elements.len();
+            let response = new_response(Kind::Changes, page.elements, position, page.more);
+            if count < changes.len() || !changes.is_shared() {
+                *next += count;
+                return response;
+            }
+            changes.encoded().get_or_init(|| response.encode_to_vec().into())
+        }
+    };
+    *next = changes.len();
+    SharedWatchResponse {
+        rest: WatchResponse::default(),
+        shared: shared.clone(),
+    }
 }
 
-/// Returns the delay before the next check of an age that is `left` below its limit. The delay is capped, because a
-/// caller may set a `max_age` that exceeds the range of an `Instant`.
-fn age_check_delay(left: Duration) -> Duration {
-    left.clamp(AGE_CHECK_MIN, request::PROGRESS_MAX)
+fn encode_change(change: &WatchChange) -> Bytes {
+    match &change.kind {
+        // The revisions differ only if the change comes from an installed snapshot.
+        ChangeKind::Put(record) if record.mod_revision == change.revision => encoded_put(record),
+        ChangeKind::Put(record) => encoded_put_at(record, change.revision),
+        ChangeKind::Remove(key, reason) => encoded_removal(key, reason_to_proto(*reason), change.revision),
+    }
 }
 
-fn too_old(node: &Node, max_age: Option<Duration>) -> bool {
-    max_age.is_some_and(|max_age| node.age().is_none_or(|age| age > max_age))
+fn reason_to_proto(reason: Option<RemovalReason>) -> v1::change::Reason {
+    match reason {
+        None => v1::change::Reason::Unspecified,
+        Some(RemovalReason::Deregistered) => v1::change::Reason::Deregistered,
+        Some(RemovalReason::Expired) => v1::change::Reason::Expired,
+        Some(RemovalReason::Revoked) => v1::change::Reason::Revoked,
+        Some(RemovalReason::LeftSelector) => v1::change::Reason::LeftSelector,
+    }
 }
 
-fn shutting_down() -> WatchEnd {
-    WatchEnd::Failed(Box::new(detail(NodeError::ShuttingDown, CallKind::Read)))
+fn reset_to_proto(reason: ResetReason) -> v1::Reset {
+    let reason = match reason {
+        ResetReason::Compacted => v1::reset::Reason::Compacted,
+        ResetReason::Lagged => v1::reset::Reason::Lagged,
+        ResetReason::OtherCluster => v1::reset::Reason::OtherCluster,
+    };
+    v1::Reset { reason: reason.into() }
 }
 
-/// Returns the error for a watch whose `max_age` is exceeded: the node hears from no quorum, even if it knows a leader.
-fn no_quorum(node: &Node) -> Box<ApiError> {
-    let leader = node.leader().map(|leader| leader.name.clone());
-    Box::new(detail(NodeError::NoQuorum { leader }, CallKind::Read))
+/// Returns the time until the node's state is older than `max_age`. Fails with `NO_QUORUM` if it is already older.
+fn check_age(node: &Node, max_age: Option<Duration>) -> Result<Duration> {
+    let Some(max_age) = max_age else {
+        return Ok(Duration::MAX);
+    };
+    node.age().and_then(|age| max_age.checked_sub(age)).ok_or_else(|| {
+        let leader = node.leader().map(|leader| leader.name.clone());
+        api_error(NodeError::NoQuorum { leader })
+    })
+}
+
+/// Returns the delay before the next age check. The cap keeps a huge `max_age` from overflowing an `Instant`.
+fn age_check_delay(remaining: Duration) -> Duration {
+    remaining.clamp(AGE_CHECK_MIN, request::PROGRESS_MAX)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::{ClusterId, InstanceId, InstanceKey, Namespace, ServiceName};
 
-    #[test]
-    fn batching_window_grows_up_to_maximum() {
-        assert!(batching_window(0, false) < WINDOW_MIN && batching_window(33, false) < WINDOW_MIN);
-        assert_eq!(batching_window(334, false), Duration::from_micros(10_020));
-        assert_eq!(batching_window(50_000, false), WINDOW_MAX);
-        assert_eq!(batching_window(usize::MAX, false), WINDOW_MAX);
-    }
-
-    #[test]
-    fn busy_watches_wait_longer() {
-        assert!(batching_window(0, true) < WINDOW_MIN && batching_window(6, true) < WINDOW_MIN);
-        assert_eq!(batching_window(300, true), Duration::from_micros(45_000));
-        assert_eq!(batching_window(50_000, true), BUSY_WINDOW_MAX);
-    }
-
-    #[test]
-    fn equal_windows_end_together() {
-        let ms = Duration::from_millis;
-        let turns = [0, 1, 9, 14, 15, 16, 29, 30].map(|uptime| ms(uptime) + until_window_end(ms(uptime), ms(20)));
-        assert_eq!(turns, [20, 20, 20, 20, 40, 40, 40, 40].map(ms));
-        for uptime in [0, 1, 7, 1_000_003] {
-            let wait = until_window_end(ms(uptime), WINDOW_MIN);
-            assert!(wait >= WINDOW_MIN / 4 && wait <= WINDOW_MIN * 5 / 4, "{wait:?}");
+    fn position() -> Position {
+        Position {
+            cluster_id: ClusterId::new(1).unwrap(),
+            revision: Revision(7),
         }
     }
 
+    fn removals(count: usize) -> Changes {
+        let removal = |number| WatchChange {
+            revision: Revision(7),
+            kind: ChangeKind::Remove(
+                InstanceKey::new(
+                    Namespace::default(),
+                    ServiceName::parse("web").unwrap(),
+                    InstanceId::parse(&format!("i{number}")).unwrap(),
+                ),
+                Some(RemovalReason::Expired),
+            ),
+        };
+        (0..count).map(removal).collect::<Vec<_>>().into()
+    }
+
+    /// Returns the ids in each message of a step.
+    fn message_ids(changes: &Changes) -> Vec<Vec<String>> {
+        let (mut messages, mut next) = (Vec::new(), 0);
+        while next < changes.len() {
+            let response = encode_step(changes, &mut next, position());
+            let bytes = response.encode_to_vec();
+            assert_eq!(bytes.len(), response.encoded_len());
+            let response = v1::WatchResponse::decode(bytes.as_slice()).unwrap();
+            assert_eq!((response.kind(), response.more), (Kind::Changes, next < changes.len()));
+            assert_eq!(response.position.is_none(), response.more);
+            let ids = response.changes.into_iter().map(|change| change.removed.unwrap().id);
+            messages.push(ids.collect());
+        }
+        messages
+    }
+
     #[test]
-    fn frequent_changes_make_watch_busy() {
-        let ms = Duration::from_millis;
-        assert!(is_busy(6, ms(10)) && is_busy(4, ms(8)) && is_busy(usize::MAX, ms(10_000)));
-        assert!(!is_busy(1, Duration::ZERO) && !is_busy(3, ms(1)), "few");
-        assert!(!is_busy(10, ms(100)), "the changes are too far apart");
+    fn shared_changes_are_encoded_once() {
+        let changes = removals(3);
+        assert_eq!(message_ids(&changes), [["i0", "i1", "i2"]]);
+        assert!(changes.encoded().get().is_none(), "no other watcher gets these changes");
+        let others = changes.clone();
+        assert_eq!(message_ids(&changes), [["i0", "i1", "i2"]]);
+        assert_eq!(message_ids(&others), [["i0", "i1", "i2"]]);
+        let [one, other] = [&changes, &others].map(|changes| encode_step(changes, &mut 0, position()));
+        assert_eq!(one.shared.as_ptr(), other.shared.as_ptr());
+    }
+
+    #[test]
+    fn long_step_is_split_into_messages() {
+        let changes = removals(CHANGES_MAX + 1);
+        let _others = changes.clone();
+        let messages = message_ids(&changes);
+        let lengths: Vec<_> = messages.iter().map(Vec::len).collect();
+        assert_eq!(lengths, [CHANGES_MAX, 1]);
+        assert!(changes.encoded().get().is_none());
+        let ids: Vec<_> = messages.into_iter().flatten().collect();
+        assert!(ids.iter().enumerate().all(|(number, id)| *id == format!("i{number}")));
+        assert_eq!(message_ids(&changes).len(), 2);
     }
 
     #[test]
     fn huge_max_age_does_not_overflow() {
-        for (left, after) in [
+        for (remaining, delay) in [
             (Duration::ZERO, AGE_CHECK_MIN),
             (Duration::from_secs(3), Duration::from_secs(3)),
             (Duration::MAX, request::PROGRESS_MAX),
         ] {
-            assert_eq!(age_check_delay(left), after);
-            assert!(Instant::now().checked_add(after).is_some());
+            assert_eq!(age_check_delay(remaining), delay);
+            assert!(Instant::now().checked_add(delay).is_some());
         }
     }
 }

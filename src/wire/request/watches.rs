@@ -1,4 +1,4 @@
-//! The requests Watch and WatchMany.
+//! Validates Watch and WatchMany requests.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub const MAX_AGE_MIN: Duration = Duration::from_secs(1);
 pub enum WatchStart {
     /// A snapshot of the selected instances, followed by their changes.
     Snapshot,
-    /// The changes after a position. If they aren't available, the watch starts with a snapshot and the reason for it.
+    /// The changes after a position. If they aren't available, the watch is reset with a snapshot.
     After(Position),
     /// The next change.
     Now,
@@ -72,7 +72,7 @@ pub enum WatchMany {
     },
 }
 
-/// Reads a request on a WatchMany stream.
+/// Parses a request on a WatchMany stream.
 ///
 /// # Errors
 /// The request contains no known action. The error belongs to no single watch, so it terminates the stream.
@@ -80,10 +80,7 @@ pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldError
     use v1::watch_many_request::Request;
     let root = Path::Root;
     match request.request {
-        None => Err(FieldErrors::one(
-            &root.field("request"),
-            "must be create or cancel; this version supports no others",
-        )),
+        None => Err(FieldErrors::one(&root.field("request"), "must be create or cancel")),
         Some(Request::Cancel(cancel)) => Ok(WatchMany::Cancel {
             watch_id: cancel.watch_id,
         }),
@@ -112,11 +109,11 @@ impl Fields {
         let selector = self.selector(&path.field("selector"), request.selector);
         let start = match &request.start {
             None => Some(WatchStart::Snapshot),
-            Some(Start::Snapshot(yes)) => self
-                .must_be_true(&path.field("snapshot"), *yes)
+            Some(Start::Snapshot(flag)) => self
+                .must_be_true(&path.field("snapshot"), *flag)
                 .map(|()| WatchStart::Snapshot),
             Some(Start::After(position)) => self.position(&path.field("after"), position).map(WatchStart::After),
-            Some(Start::Now(yes)) => self.must_be_true(&path.field("now"), *yes).map(|()| WatchStart::Now),
+            Some(Start::Now(flag)) => self.must_be_true(&path.field("now"), *flag).map(|()| WatchStart::Now),
         };
         let progress_interval = self.progress_interval(&path.field("progress_interval"), request.progress_interval);
         let max_age = self.watch_max_age(&path.field("max_age"), request.max_age);
@@ -128,8 +125,8 @@ impl Fields {
         })
     }
 
-    fn progress_interval(&mut self, path: &Path<'_>, sent: Option<prost_types::Duration>) -> Option<Duration> {
-        let interval = self.duration(path, sent)?.unwrap_or(PROGRESS_DEFAULT);
+    fn progress_interval(&mut self, path: &Path<'_>, value: Option<prost_types::Duration>) -> Option<Duration> {
+        let interval = self.duration(path, value)?.unwrap_or(PROGRESS_DEFAULT);
         if (PROGRESS_MIN..=PROGRESS_MAX).contains(&interval) {
             Some(interval)
         } else {
@@ -137,9 +134,9 @@ impl Fields {
         }
     }
 
-    /// Reads the maximum age of a watch's view. The outer `None` is a violation, the inner one means no limit.
-    fn watch_max_age(&mut self, path: &Path<'_>, sent: Option<prost_types::Duration>) -> Option<Option<Duration>> {
-        match self.duration(path, sent)?.unwrap_or(MAX_AGE_DEFAULT) {
+    /// Parses `max_age`. Returns `None` if it is invalid, and `Some(None)` for no limit.
+    fn watch_max_age(&mut self, path: &Path<'_>, value: Option<prost_types::Duration>) -> Option<Option<Duration>> {
+        match self.duration(path, value)?.unwrap_or(MAX_AGE_DEFAULT) {
             Duration::ZERO => Some(None),
             age if age >= MAX_AGE_MIN => Some(Some(age)),
             _ => self.reject(path, "must be 0 s (no limit), or 1 s or more"),

@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::FutureExt;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use roster::{
     model::{Hold, Revision, Selector},
@@ -28,21 +27,21 @@ const ENTRIES: usize = 4_000;
 const WATCHERS: usize = 50;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-fn random_command(random: &mut StdRng) -> Command {
+fn random_command(rng: &mut StdRng) -> Command {
     let key = key(
         "default",
-        SERVICES[random.random_range(0..SERVICES.len())],
-        &format!("i{}", random.random_range(0..8)),
+        SERVICES[rng.random_range(0..SERVICES.len())],
+        &format!("i{}", rng.random_range(0..8)),
     );
-    let instance = spec(key.clone(), ZONES[random.random_range(0..ZONES.len())]);
-    match random.random_range(0..12) {
-        0 => grant(random.random_range(0..3), 2_000),
+    let instance = spec(key.clone(), ZONES[rng.random_range(0..ZONES.len())]);
+    match rng.random_range(0..12) {
+        0 => grant(rng.random_range(0..3), 2_000),
         1 => deregister(key),
         2 => register(instance, Hold::Own { ttl: ttl(1_000) }),
         3 | 4 => register(
             instance,
             Hold::Shared {
-                lease_id: lease(random.random_range(0..3)),
+                lease_id: lease(rng.random_range(0..3)),
             },
         ),
         5 => batch(
@@ -54,8 +53,8 @@ fn random_command(random: &mut StdRng) -> Command {
     }
 }
 
-fn random_selector(random: &mut StdRng) -> Selector {
-    match random.random_range(0..5) {
+fn random_selector(rng: &mut StdRng) -> Selector {
+    match rng.random_range(0..5) {
         0 => all(),
         1 => in_zone(all(), "z1"),
         2 => services(&["web", "api"]),
@@ -64,24 +63,24 @@ fn random_selector(random: &mut StdRng) -> Selector {
     }
 }
 
-/// Watches until the publisher has finished. The watcher starts at a random revision, reads slowly, and sometimes ends
-/// its watch and resumes it.
-async fn watch_to_the_end(
+/// Watches until the publisher has finished. The watcher starts at a random revision, reads slowly, and sometimes
+/// closes its watch and resumes it.
+async fn run_watcher(
     hub: Arc<Hub>,
     expected: Arc<std::sync::Mutex<ExpectedStates>>,
     mut finished: watch::Receiver<Option<Revision>>,
     seed: u64,
 ) -> Revision {
-    let mut random = StdRng::seed_from_u64(seed);
-    wait_revision(&hub, Revision(random.random_range(0..2_000))).await;
-    let selector = random_selector(&mut random);
-    let mut watcher = if random.random() {
+    let mut rng = StdRng::seed_from_u64(seed);
+    wait_revision(&hub, Revision(rng.random_range(0..2_000))).await;
+    let selector = random_selector(&mut rng);
+    let mut watcher = if rng.random() {
         Observer::open(&hub, &expected, selector, Start::Snapshot, Default::default()).unwrap()
     } else {
         // This client lists first, and then watches from the revision of the list.
-        let seen = hub.view().state.revision();
-        let view = expected.lock().unwrap().selected(&selector, seen);
-        Observer::open(&hub, &expected, selector, Start::After(seen), view).unwrap()
+        let position = hub.view().state.revision();
+        let view = expected.lock().unwrap().selected(&selector, position);
+        Observer::open(&hub, &expected, selector, Start::After(position), view).unwrap()
     };
     loop {
         let end = *finished.borrow_and_update();
@@ -92,11 +91,11 @@ async fn watch_to_the_end(
             _ = watcher.next() => {}
             changed = finished.changed(), if end.is_none() => changed.expect("the publisher sends the last revision"),
         }
-        for _ in 0..random.random_range(0..4) * random.random_range(0..200) {
+        for _ in 0..rng.random_range(0..4) * rng.random_range(0..200) {
             tokio::task::yield_now().await;
         }
-        if random.random_ratio(1, 40) && watcher.has_view() {
-            let (selector, position, view) = watcher.end();
+        if rng.random_ratio(1, 40) && watcher.has_view() {
+            let (selector, position, view) = watcher.close();
             watcher = Observer::open(&hub, &expected, selector, Start::After(position), view).unwrap();
         }
     }
@@ -109,15 +108,13 @@ async fn run(limits: HubLimits, seed: u64) {
     let watchers: Vec<_> = (0..WATCHERS)
         .map(|n| {
             let (hub, expected) = (Arc::clone(&world.hub), Arc::clone(&world.expected));
-            tokio::spawn(watch_to_the_end(hub, expected, finished.clone(), seed + n as u64))
+            tokio::spawn(run_watcher(hub, expected, finished.clone(), seed + n as u64))
         })
         .collect();
     let publisher = tokio::task::spawn_blocking(move || {
-        let mut random = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         for entry in 0..ENTRIES {
-            let commands = (0..random.random_range(0..4))
-                .map(|_| random_command(&mut random))
-                .collect();
+            let commands = (0..rng.random_range(0..4)).map(|_| random_command(&mut rng)).collect();
             if entry % 500 == 499 {
                 world.apply_unpublished(50, commands);
                 world.install();
@@ -185,7 +182,7 @@ async fn every_waiter_for_revision_is_woken() {
 }
 
 /// Returns a batch that changes the first and the last service in one revision.
-fn both_ends(n: usize) -> Command {
+fn two_service_batch(n: usize) -> Command {
     let zone = format!("z{n}");
     batch(
         ["a", "z"]
@@ -194,7 +191,7 @@ fn both_ends(n: usize) -> Command {
     )
 }
 
-/// Opens many watches of `a`. They delay the delivery of a change of `z` after one of `a`.
+/// Opens many watches of `a` that never read.
 fn open_watches(world: &World) -> Vec<roster::watch::Watch> {
     (0..300)
         .map(|_| world.hub.watch(services(&["a"]), Start::Now).unwrap())
@@ -211,23 +208,23 @@ fn revision_is_delivered_atomically() {
     let mut watch = world.hub.watch(services(&["a", "z"]), Start::Now).unwrap();
     let watches = open_watches(&world);
     let watcher = std::thread::spawn(move || {
-        let mut seen = Revision(0);
-        let begun = std::time::Instant::now();
-        while seen.0 < BATCHES as u64 {
-            assert!(begun.elapsed() < DEADLINE, "timed out at revision {seen}");
+        let mut position = Revision(0);
+        let started_at = std::time::Instant::now();
+        while position.0 < BATCHES as u64 {
+            assert!(started_at.elapsed() < DEADLINE, "timed out at revision {position}");
             // Each revision changes this watch's view, so only a delivery can advance its position.
-            assert_eq!(watch.position(), seen);
-            if let Some(delivery) = watch.next().now_or_never() {
+            assert_eq!(watch.position(), position);
+            if let Some(delivery) = watch.try_next() {
                 let Delivery::Changes { changes, revision } = delivery else {
                     panic!("{delivery:?}");
                 };
-                assert_eq!((changes.len(), revision), (2, seen.next()));
-                seen = revision;
+                assert_eq!((changes.len(), revision), (2, position.next()));
+                position = revision;
             }
         }
     });
     for n in 0..BATCHES {
-        world.apply(0, vec![both_ends(n)]);
+        world.apply(0, vec![two_service_batch(n)]);
     }
     watcher.join().expect("the watcher saw every revision completely");
     drop(watches);
@@ -239,30 +236,30 @@ async fn watcher_that_polls_during_delivery_is_woken() {
     let mut world = World::new(limits());
     let mut watch = world.hub.watch(services(&["a", "z"]), Start::Now).unwrap();
     let watches = open_watches(&world);
-    let (seen, mut last_seen) = watch::channel(Revision(0));
-    let look = Arc::new(Notify::new());
-    let looking = Arc::clone(&look);
+    let (position_tx, mut position_rx) = watch::channel(Revision(0));
+    let poll_tx = Arc::new(Notify::new());
+    let poll_rx = Arc::clone(&poll_tx);
     let watcher = tokio::spawn(async move {
         while watch.position().0 < BATCHES as u64 {
             tokio::select! {
-                _ = watch.next() => { seen.send_replace(watch.position()); }
-                () = looking.notified() => {}
+                _ = watch.next() => { position_tx.send_replace(watch.position()); }
+                () = poll_rx.notified() => {}
             }
         }
     });
     for n in 0..BATCHES {
         // The watcher polls while the batch is being delivered, and then waits only for the hub. The next batch follows
-        // only after the watcher has seen this one, so one lost wake-up stops the test.
-        let look = Arc::clone(&look);
+        // only after the watcher has received this one, so one lost wake-up stops the test.
+        let poll_tx = Arc::clone(&poll_tx);
         world = tokio::task::spawn_blocking(move || {
-            look.notify_one();
-            world.apply(0, vec![both_ends(n)]);
+            poll_tx.notify_one();
+            world.apply(0, vec![two_service_batch(n)]);
             world
         })
         .await
         .unwrap();
         let published = world.revision();
-        tokio::time::timeout(DEADLINE, last_seen.wait_for(|seen| *seen >= published))
+        tokio::time::timeout(DEADLINE, position_rx.wait_for(|position| *position >= published))
             .await
             .expect("the watcher is woken")
             .unwrap();
@@ -296,7 +293,7 @@ fn resume_during_writes_has_no_gap_or_duplicate() {
         let mut watch = hub.watch(services(&["web"]), Start::After(last)).unwrap();
         assert_eq!(watch.position(), last);
         for _ in 0..BEHIND + 5 {
-            let Some(delivery) = watch.next().now_or_never() else {
+            let Some(delivery) = watch.try_next() else {
                 continue;
             };
             let Delivery::Changes { changes, revision } = delivery else {

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
 use roster::watch::{Start, Watch};
 
 use super::world::{World, limits, put, services};
@@ -18,17 +17,17 @@ fn open(world: &World, watchers: usize, service: impl Fn(usize) -> String) -> Ve
 
 /// Returns the average time to apply and publish a change.
 fn publish(world: &mut World, watches: &mut [Watch]) -> Duration {
-    let mut spent = Duration::ZERO;
+    let mut elapsed = Duration::ZERO;
     for n in 0..ROUNDS {
         let commands = vec![put("web", "a", &format!("z{n}"))];
-        let begun = Instant::now();
+        let started_at = Instant::now();
         world.apply(0, commands);
-        spent += begun.elapsed();
+        elapsed += started_at.elapsed();
         for watch in &mut *watches {
-            assert!(watch.next().now_or_never().is_some());
+            assert!(watch.try_next().is_some());
         }
     }
-    spent / ROUNDS
+    elapsed / ROUNDS
 }
 
 #[test]
@@ -63,12 +62,12 @@ fn watchers_of_other_services_do_not_slow_publishing() {
 fn publishing_never_waits_for_watchers() {
     let mut world = World::new(limits());
     let watches = open(&world, 100, |_| "web".to_owned());
-    let begun = Instant::now();
+    let started_at = Instant::now();
     for n in 0..2_000 {
         world.apply(0, vec![put("web", "a", &format!("z{n}"))]);
     }
-    let spent = begun.elapsed();
-    println!("2000 publications to 100 watchers that never read: {spent:?}");
-    assert!(spent < Duration::from_secs(30));
+    let elapsed = started_at.elapsed();
+    println!("2000 publications to 100 watchers that never read: {elapsed:?}");
+    assert!(elapsed < Duration::from_secs(30));
     assert_eq!(world.hub.stats().watches, watches.len());
 }

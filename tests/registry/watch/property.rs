@@ -8,7 +8,8 @@ use roster::{
 };
 
 use super::world::{
-    Instances, Observer, Seen, World, all, batch, deregister, grant, in_zone, key, lease, register, services, spec, ttl,
+    Instances, Observer, Outcome, World, all, batch, deregister, grant, in_zone, key, lease, register, services, spec,
+    ttl,
 };
 
 /// A random event. Its numbers select among the keys, selectors and watchers that exist.
@@ -18,21 +19,21 @@ enum Event {
     Publish(Vec<Write>, u64),
     /// Entries are applied elsewhere and arrive with a snapshot.
     Install(Vec<(Vec<Write>, u64)>),
-    Open(usize, How),
+    Open(usize, StartKind),
     /// A watcher polls for a number of deliveries.
-    Look(usize, usize),
-    /// A watcher ends, and may resume later.
-    End(usize),
-    /// A watcher that has ended resumes.
+    Poll(usize, usize),
+    /// A watcher closes, and may resume later.
+    Close(usize),
+    /// A watcher that has closed resumes.
     Resume(usize),
 }
 
 #[derive(Clone, Copy, Debug)]
-enum How {
+enum StartKind {
     Snapshot,
     Now,
     OtherCluster,
-    /// After the revision that was current so many revisions ago, with a view of it.
+    /// Resumes this many revisions in the past.
     Back(u64),
 }
 
@@ -60,10 +61,10 @@ fn nth_key(n: usize) -> roster::model::InstanceKey {
 
 fn command(write: &Write) -> Command {
     match *write {
-        Write::Put(n, zone, held) => {
+        Write::Put(n, zone, lease_number) => {
             let mut instance = spec(nth_key(n), ZONES[zone % ZONES.len()]);
             instance.weight = u32::try_from(zone % 3).unwrap();
-            let hold = match held {
+            let hold = match lease_number {
                 None => Hold::Permanent,
                 Some(0) => Hold::Own { ttl: ttl(1_500) },
                 Some(number) => Hold::Shared {
@@ -112,7 +113,8 @@ fn selectors() -> Vec<Selector> {
 
 fn writes() -> impl Strategy<Value = (Vec<Write>, u64)> {
     let write = prop_oneof![
-        8 => (0..KEYS, 0..6_usize, proptest::option::of(0..3_u64)).prop_map(|(n, zone, held)| Write::Put(n, zone, held)),
+        8 => (0..KEYS, 0..6_usize, proptest::option::of(0..3_u64))
+            .prop_map(|(n, zone, lease_number)| Write::Put(n, zone, lease_number)),
         1 => (0..2_usize).prop_map(Write::PutMany),
         3 => (0..KEYS).prop_map(Write::Deregister),
         2 => (1..3_u64).prop_map(Write::Grant),
@@ -125,29 +127,31 @@ fn writes() -> impl Strategy<Value = (Vec<Write>, u64)> {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let how = prop_oneof![
-        Just(How::Snapshot),
-        Just(How::Now),
-        Just(How::OtherCluster),
-        (0..30_u64).prop_map(How::Back)
+    let start = prop_oneof![
+        Just(StartKind::Snapshot),
+        Just(StartKind::Now),
+        Just(StartKind::OtherCluster),
+        (0..30_u64).prop_map(StartKind::Back)
     ];
     prop_oneof![
-        10 => writes().prop_map(|(writes, later_ms)| Event::Publish(writes, later_ms)),
+        10 => writes().prop_map(|(writes, elapsed_ms)| Event::Publish(writes, elapsed_ms)),
         1 => vec(writes(), 0..4).prop_map(Event::Install),
-        3 => (0..8_usize, how).prop_map(|(selector, how)| Event::Open(selector, how)),
-        8 => (any::<prop::sample::Index>(), 1..5_usize).prop_map(|(n, times)| Event::Look(n.index(WATCHERS_MAX), times)),
-        1 => any::<prop::sample::Index>().prop_map(|n| Event::End(n.index(WATCHERS_MAX))),
+        3 => (0..8_usize, start).prop_map(|(selector, start)| Event::Open(selector, start)),
+        8 => (any::<prop::sample::Index>(), 1..5_usize)
+            .prop_map(|(n, times)| Event::Poll(n.index(WATCHERS_MAX), times)),
+        1 => any::<prop::sample::Index>().prop_map(|n| Event::Close(n.index(WATCHERS_MAX))),
         1 => any::<prop::sample::Index>().prop_map(|n| Event::Resume(n.index(WATCHERS_MAX))),
     ]
 }
 
 fn small_limits() -> impl Strategy<Value = HubLimits> {
-    (0..25_usize, 500..20_000_usize, 1..8_usize, 100..2_000_usize).prop_map(
-        |(history_changes, history_bytes, queue_changes, queue_bytes)| HubLimits {
+    (0..25_usize, 500..20_000_usize, 1..8_usize, 100..2_000_usize, 1..8_usize).prop_map(
+        |(history_changes, history_bytes, queue_changes, queue_bytes, step_changes)| HubLimits {
             history_changes,
             history_bytes,
             queue_changes,
             queue_bytes,
+            step_changes,
             watches: WATCHERS_MAX,
         },
     )
@@ -157,7 +161,7 @@ struct Run {
     world: World,
     limits: HubLimits,
     watchers: Vec<Observer>,
-    ended: Vec<(Selector, Revision, Instances)>,
+    closed: Vec<(Selector, Revision, Instances)>,
 }
 
 impl Run {
@@ -166,38 +170,38 @@ impl Run {
             world: World::new(limits),
             limits,
             watchers: Vec::new(),
-            ended: Vec::new(),
+            closed: Vec::new(),
         }
     }
 
     fn apply(&mut self, event: &Event) {
         match event {
-            Event::Publish(writes, later_ms) => {
-                self.world.apply(*later_ms, writes.iter().map(command).collect());
+            Event::Publish(writes, elapsed_ms) => {
+                self.world.apply(*elapsed_ms, writes.iter().map(command).collect());
             }
             Event::Install(entries) => {
-                for (writes, later_ms) in entries {
+                for (writes, elapsed_ms) in entries {
                     self.world
-                        .apply_unpublished(*later_ms, writes.iter().map(command).collect());
+                        .apply_unpublished(*elapsed_ms, writes.iter().map(command).collect());
                 }
                 self.world.install();
             }
-            Event::Open(selector, how) => self.open(&selectors()[*selector], *how),
-            Event::Look(n, times) => {
+            Event::Open(selector, start) => self.open(&selectors()[*selector], *start),
+            Event::Poll(n, times) => {
                 if let Some(watcher) = pick(&mut self.watchers, *n) {
                     for _ in 0..*times {
                         watcher.poll();
                     }
                 }
             }
-            Event::End(n) => {
+            Event::Close(n) => {
                 if *n < self.watchers.len() && self.watchers[*n].has_view() {
-                    self.ended.push(self.watchers.swap_remove(*n).end());
+                    self.closed.push(self.watchers.swap_remove(*n).close());
                 }
             }
             Event::Resume(n) => {
-                if self.watchers.len() < WATCHERS_MAX && *n < self.ended.len() {
-                    let (selector, position, view) = self.ended.swap_remove(*n);
+                if self.watchers.len() < WATCHERS_MAX && *n < self.closed.len() {
+                    let (selector, position, view) = self.closed.swap_remove(*n);
                     self.resume(selector, position, view);
                 }
             }
@@ -205,12 +209,12 @@ impl Run {
         self.check();
     }
 
-    fn open(&mut self, selector: &Selector, how: How) {
-        let start = match how {
-            How::Snapshot => Start::Snapshot,
-            How::Now => Start::Now,
-            How::OtherCluster => Start::OtherCluster,
-            How::Back(by) => {
+    fn open(&mut self, selector: &Selector, start: StartKind) {
+        let start = match start {
+            StartKind::Snapshot => Start::Snapshot,
+            StartKind::Now => Start::Now,
+            StartKind::OtherCluster => Start::OtherCluster,
+            StartKind::Back(by) => {
                 let after = Revision(self.world.revision().0.saturating_sub(by));
                 let view = self.world.expected.lock().unwrap().selected(selector, after);
                 if self.watchers.len() < WATCHERS_MAX {
@@ -232,7 +236,7 @@ impl Run {
             .push(watcher.expect("the limit isn't reached, and the position isn't in the future"));
     }
 
-    /// Checks what must hold after each event.
+    /// Checks the invariants after each event.
     fn check(&self) {
         for watcher in &self.watchers {
             watcher.watch_position();
@@ -247,11 +251,11 @@ impl Run {
     }
 
     /// Checks that all watchers catch up.
-    fn end(mut self) {
-        let present = self.world.revision();
+    fn close(mut self) {
+        let current = self.world.revision();
         for watcher in &mut self.watchers {
             watcher.drain();
-            assert_eq!(watcher.watch_position(), present);
+            assert_eq!(watcher.watch_position(), current);
         }
         assert_eq!(self.world.hub.stats().queued_bytes, 0);
         self.watchers.clear();
@@ -259,9 +263,9 @@ impl Run {
     }
 }
 
-fn pick<T>(among: &mut [T], n: usize) -> Option<&mut T> {
-    let len = among.len();
-    if len == 0 { None } else { among.get_mut(n % len) }
+fn pick<T>(items: &mut [T], n: usize) -> Option<&mut T> {
+    let len = items.len();
+    if len == 0 { None } else { items.get_mut(n % len) }
 }
 
 proptest! {
@@ -276,14 +280,14 @@ proptest! {
         for event in &events {
             run.apply(event);
         }
-        run.end();
+        run.close();
     }
 
     #[test]
     fn fast_watcher_receives_each_relevant_revision(
         entries in vec((writes(), any::<bool>()), 1..60),
     ) {
-        let mut world = World::new(HubLimits::default());
+        let mut world = World::new(super::world::limits());
         let mut watchers: Vec<_> = selectors()
             .into_iter()
             .map(|selector| {
@@ -291,18 +295,18 @@ proptest! {
                 (watcher, selector, Vec::new())
             })
             .collect();
-        for ((writes, later_ms), look) in &entries {
-            world.apply(*later_ms, writes.iter().map(command).collect());
-            for (watcher, _, seen) in watchers.iter_mut().filter(|_| *look) {
-                seen.extend(watcher.drain());
+        for ((writes, elapsed_ms), should_poll) in &entries {
+            world.apply(*elapsed_ms, writes.iter().map(command).collect());
+            for (watcher, _, outcomes) in watchers.iter_mut().filter(|_| *should_poll) {
+                outcomes.extend(watcher.drain());
             }
         }
-        for (watcher, selector, mut seen) in watchers {
+        for (watcher, selector, mut outcomes) in watchers {
             let mut watcher = watcher;
-            seen.extend(watcher.drain());
+            outcomes.extend(watcher.drain());
             let steps = world.expected.lock().unwrap().steps(&selector, Revision(0));
-            let expected: Vec<_> = steps.into_iter().map(Seen::Step).collect();
-            prop_assert_eq!(seen, expected);
+            let expected: Vec<_> = steps.into_iter().map(Outcome::Step).collect();
+            prop_assert_eq!(outcomes, expected);
         }
     }
 }

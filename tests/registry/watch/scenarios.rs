@@ -1,16 +1,15 @@
-//! Tests of single situations that a watcher can meet.
+//! Tests of individual watch scenarios.
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::FutureExt;
 use roster::{
     model::{Hold, LogIndex, Namespace, Revision, Scope, Selector},
-    watch::{ChangeKind, Delivery, GoneReason, HubLimits, ResetReason, Start, WatchError},
+    watch::{ChangeKind, Changes, Delivery, HubLimits, RemovalReason, ResetReason, Start, WatchError},
 };
 
 use super::world::{
-    Observer, Seen, World, all, batch, deregister, grant, in_zone, key, lease, limits, put, register, services, spec,
-    ttl, wait_revision,
+    Observer, Outcome, World, all, batch, deregister, grant, in_zone, key, lease, limits, put, register, services,
+    spec, ttl, wait_revision,
 };
 
 /// Returns a registry in which revisions 1 to `n` each registered another instance of `web`.
@@ -31,20 +30,25 @@ fn tight(history_changes: usize, queue_changes: usize) -> HubLimits {
     }
 }
 
-fn step(revision: u64) -> Seen {
-    Seen::Step(Revision(revision))
+fn step(revision: u64) -> Outcome {
+    Outcome::Step(Revision(revision))
+}
+
+fn next_changes(watch: &mut roster::watch::Watch) -> Changes {
+    let Some(Delivery::Changes { changes, .. }) = watch.try_next() else {
+        panic!("no step is ready");
+    };
+    changes
 }
 
 /// Returns the removals in the next delivery.
-fn removals(watch: &mut roster::watch::Watch) -> Vec<(String, Option<GoneReason>)> {
-    let Some(Delivery::Changes { changes, .. }) = watch.next().now_or_never() else {
-        panic!("no step is ready");
-    };
-    let gone = changes.iter().filter_map(|change| match &change.kind {
+fn removals(watch: &mut roster::watch::Watch) -> Vec<(String, Option<RemovalReason>)> {
+    let changes = next_changes(watch);
+    let removals = changes.iter().filter_map(|change| match &change.kind {
         ChangeKind::Remove(key, reason) => Some((key.id.to_string(), *reason)),
         ChangeKind::Put(_) => None,
     });
-    gone.collect()
+    removals.collect()
 }
 
 #[test]
@@ -56,7 +60,7 @@ fn watch_sends_snapshot_then_changes() {
         0,
         vec![put("web", "i4", "z1"), put("api", "i1", "z1"), put("web", "i5", "z1")],
     );
-    assert_eq!(watcher.drain(), [Seen::Snapshot(None), step(4), step(6)]);
+    assert_eq!(watcher.drain(), [Outcome::Snapshot(None), step(4), step(6)]);
     assert_eq!(watcher.view.len(), 5);
 }
 
@@ -64,14 +68,14 @@ fn watch_sends_snapshot_then_changes() {
 fn empty_selection_sends_snapshot() {
     let world = World::new(limits());
     let mut watcher = world.open(services(&["nobody"]), Start::Snapshot).unwrap();
-    assert_eq!(watcher.drain(), [Seen::Snapshot(None)]);
+    assert_eq!(watcher.drain(), [Outcome::Snapshot(None)]);
 }
 
 #[test]
 fn watch_from_now_receives_only_later_changes() {
     let mut world = with_instances(limits(), 3);
     let mut watcher = world.open(all(), Start::Now).unwrap();
-    assert_eq!(watcher.poll(), Seen::Nothing);
+    assert_eq!(watcher.poll(), Outcome::Pending);
     world.apply(0, vec![put("web", "i4", "z1")]);
     assert_eq!(watcher.drain(), [step(4)]);
 }
@@ -81,7 +85,7 @@ fn resumed_watch_has_no_gap_or_duplicate() {
     let mut world = with_instances(limits(), 3);
     let mut watcher = world.open(all(), Start::Snapshot).unwrap();
     watcher.drain();
-    let (selector, position, view) = watcher.end();
+    let (selector, position, view) = watcher.close();
     world.apply(0, vec![put("web", "i4", "z1"), put("web", "i5", "z1")]);
     let start = Start::After(position);
     let mut watcher = Observer::open(&world.hub, &world.expected, selector, start, view).unwrap();
@@ -92,10 +96,10 @@ fn resumed_watch_has_no_gap_or_duplicate() {
 #[test]
 fn compacted_position_causes_reset() {
     let mut world = with_instances(tight(4, 100), 10);
-    let floor = world.hub.stats().history_floor;
+    let floor = world.hub.stats().compacted_revision;
     assert_eq!(floor, Revision(6));
     let mut late = world.open(all(), Start::After(Revision(5))).unwrap();
-    assert_eq!(late.drain(), [Seen::Snapshot(Some(ResetReason::Compacted))]);
+    assert_eq!(late.drain(), [Outcome::Snapshot(Some(ResetReason::Compacted))]);
     world.apply(0, vec![put("web", "i11", "z1")]);
     assert_eq!(late.drain(), [step(11)]);
     assert_eq!(world.hub.stats().resets, 1);
@@ -110,18 +114,18 @@ fn compacted_position_causes_reset() {
 fn other_cluster_causes_reset() {
     let world = with_instances(limits(), 2);
     let mut watcher = world.open(all(), Start::OtherCluster).unwrap();
-    assert_eq!(watcher.drain(), [Seen::Snapshot(Some(ResetReason::OtherCluster))]);
+    assert_eq!(watcher.drain(), [Outcome::Snapshot(Some(ResetReason::OtherCluster))]);
 }
 
 #[test]
 fn future_revision_is_rejected() {
     let mut world = with_instances(limits(), 2);
-    let refused = world.hub.watch(all(), Start::After(Revision(3))).unwrap_err();
+    let error = world.hub.watch(all(), Start::After(Revision(3))).unwrap_err();
     assert_eq!(
-        refused,
+        error,
         WatchError::RevisionInFuture {
-            asked: Revision(3),
-            present: Revision(2)
+            requested: Revision(3),
+            current: Revision(2)
         }
     );
     world.apply(0, vec![put("web", "i3", "z1")]);
@@ -134,8 +138,8 @@ fn excess_watch_is_rejected_until_another_ends() {
     let one = world.hub.watch(all(), Start::Now).unwrap();
     let _two = world.hub.watch(services(&["web"]), Start::Snapshot).unwrap();
     for start in [Start::Now, Start::Snapshot, Start::After(Revision(0))] {
-        let refused = world.hub.watch(all(), start).unwrap_err();
-        assert_eq!(refused, WatchError::TooMany { limit: 2 });
+        let error = world.hub.watch(all(), start).unwrap_err();
+        assert_eq!(error, WatchError::TooMany { limit: 2 });
     }
     drop(one);
     assert_eq!(world.hub.stats().watches, 1);
@@ -161,13 +165,13 @@ fn lease_expiry_is_one_step_across_services() {
     let mut watch = world.hub.watch(services(&["web", "api"]), Start::Now).unwrap();
     let mut web = world.open(services(&["web"]), Start::Now).unwrap();
     world.apply(5_000, vec![]);
-    let expired = Some(GoneReason::Expired);
+    let expired = Some(RemovalReason::Expired);
     assert_eq!(
         removals(&mut watch),
         [("b".into(), expired), ("a".into(), expired), ("c".into(), expired)]
     );
-    assert!(watch.next().now_or_never().is_none());
-    assert_eq!(web.drain(), [Seen::Step(world.revision())]);
+    assert!(watch.try_next().is_none());
+    assert_eq!(web.drain(), [Outcome::Step(world.revision())]);
     assert!(web.view.is_empty());
 }
 
@@ -176,14 +180,14 @@ fn instance_that_leaves_selector_is_removed() {
     let mut world = with_instances(limits(), 2);
     let mut watch = world.hub.watch(in_zone(all(), "z1"), Start::Now).unwrap();
     world.apply(0, vec![put("web", "i1", "z2")]);
-    assert_eq!(removals(&mut watch), [("i1".into(), Some(GoneReason::LeftSelector))]);
+    assert_eq!(removals(&mut watch), [("i1".into(), Some(RemovalReason::LeftSelector))]);
     world.apply(0, vec![put("web", "i1", "z3"), deregister(key("default", "web", "i1"))]);
     assert!(
-        watch.next().now_or_never().is_none(),
+        watch.try_next().is_none(),
         "an instance that never matched isn't removed"
     );
     world.apply(0, vec![deregister(key("default", "web", "i2"))]);
-    assert_eq!(removals(&mut watch), [("i2".into(), Some(GoneReason::Deregistered))]);
+    assert_eq!(removals(&mut watch), [("i2".into(), Some(RemovalReason::Deregistered))]);
 }
 
 #[test]
@@ -220,7 +224,7 @@ fn slow_watcher_receives_coalesced_step() {
     assert_eq!(watcher.watch_position(), Revision(2));
     assert_eq!(watcher.drain(), [step(9)]);
     let stats = world.hub.stats();
-    assert_eq!((stats.lagged, stats.resets, stats.queued_bytes), (1, 0, 0));
+    assert_eq!((stats.overflows, stats.resets, stats.queued_bytes), (1, 0, 0));
     world.apply(0, vec![put("web", "i2", "z1")]);
     assert_eq!(watcher.drain(), [step(10)], "each revision is a separate step again");
 }
@@ -234,7 +238,7 @@ fn slow_watcher_without_difference_receives_nothing() {
         world.apply(0, vec![put("web", "i9", zone)]);
     }
     world.apply(0, vec![put("web", "i9", "z1"), put("web", "i9", "z2")]);
-    assert_eq!(world.hub.stats().lagged, 1);
+    assert_eq!(world.hub.stats().overflows, 1);
     assert_eq!(watcher.drain(), []);
     assert_eq!(watcher.watch_position(), world.revision());
 }
@@ -243,11 +247,11 @@ fn slow_watcher_without_difference_receives_nothing() {
 fn watcher_slower_than_history_is_reset() {
     let mut world = with_instances(tight(3, 2), 2);
     let mut watcher = world.open(all(), Start::Snapshot).unwrap();
-    assert_eq!(watcher.drain(), [Seen::Snapshot(None)]);
+    assert_eq!(watcher.drain(), [Outcome::Snapshot(None)]);
     for i in 10..20 {
         world.apply(0, vec![put("web", &format!("i{i}"), "z1")]);
     }
-    assert_eq!(watcher.drain(), [Seen::Snapshot(Some(ResetReason::Lagged))]);
+    assert_eq!(watcher.drain(), [Outcome::Snapshot(Some(ResetReason::Lagged))]);
     assert_eq!(world.hub.stats().resets, 1);
 }
 
@@ -255,18 +259,18 @@ fn watcher_slower_than_history_is_reset() {
 fn compaction_after_snapshot_sends_difference() {
     let mut world = with_instances(tight(3, 2), 5);
     let mut watcher = world.open(all(), Start::Snapshot).unwrap();
-    assert_eq!(watcher.poll(), Seen::Snapshot(None));
+    assert_eq!(watcher.poll(), Outcome::Snapshot(None));
     // The whole history is replaced during each delivery. However often that happens, the watcher isn't reset.
     for round in 0..5 {
         for i in 0..10 {
             world.apply(0, vec![put("web", &format!("i{i}"), &format!("z{round}"))]);
         }
         world.apply(0, vec![deregister(key("default", "web", "i1"))]);
-        assert_eq!(watcher.poll(), Seen::Step(world.revision()));
+        assert_eq!(watcher.poll(), Outcome::Step(world.revision()));
     }
-    assert_eq!(watcher.poll(), Seen::Nothing);
+    assert_eq!(watcher.poll(), Outcome::Pending);
     let stats = world.hub.stats();
-    assert_eq!((stats.lagged, stats.resets), (5, 0));
+    assert_eq!((stats.overflows, stats.resets), (5, 0));
 }
 
 #[test]
@@ -276,7 +280,7 @@ fn late_snapshot_is_followed_by_difference() {
     for i in 10..20 {
         world.apply(0, vec![put("web", &format!("i{i}"), "z1")]);
     }
-    assert_eq!(watcher.drain(), [Seen::Snapshot(None), step(15)]);
+    assert_eq!(watcher.drain(), [Outcome::Snapshot(None), step(15)]);
 }
 
 #[test]
@@ -297,19 +301,19 @@ fn installed_snapshot_is_delivered_as_one_step() {
     world.install();
 
     assert_eq!(some.drain(), [step(13)]);
-    // This watcher's queue is too small for the difference. It isn't reset all the same, because it wasn't slow.
+    // This watcher's queue is too small for the difference. The watcher still isn't reset, because it wasn't slow.
     assert_eq!(every.watch_position(), Revision(6));
     assert_eq!(every.drain(), [step(13)]);
     assert_eq!(other.drain(), []);
     assert_eq!(other.watch_position(), Revision(13));
     let stats = world.hub.stats();
     assert_eq!(
-        (stats.resets, stats.history_floor, stats.history_changes),
+        (stats.resets, stats.compacted_revision, stats.history_changes),
         (0, Revision(13), 0)
     );
 
     let mut behind = world.open(all(), Start::After(Revision(12))).unwrap();
-    assert_eq!(behind.drain(), [Seen::Snapshot(Some(ResetReason::Compacted))]);
+    assert_eq!(behind.drain(), [Outcome::Snapshot(Some(ResetReason::Compacted))]);
     world.apply(0, vec![put("web", "i7", "z2")]);
     for watcher in [&mut some, &mut every, &mut behind] {
         assert_eq!(watcher.drain(), [step(14)]);
@@ -342,7 +346,7 @@ fn hub_starts_with_restored_snapshot() {
     assert_eq!(world.hub.view().state.instance_count(), 2);
     assert_eq!(world.hub.view().applied, LogIndex(1));
     let mut watcher = world.open(all(), Start::After(Revision(1))).unwrap();
-    assert_eq!(watcher.drain(), [Seen::Snapshot(Some(ResetReason::Compacted))]);
+    assert_eq!(watcher.drain(), [Outcome::Snapshot(Some(ResetReason::Compacted))]);
 }
 
 #[test]
@@ -368,12 +372,12 @@ fn unread_watch_stays_within_memory_limit() {
         instance.metadata.insert("note", format!("{i:0>200}"));
         world.apply(0, vec![register(instance, Hold::Permanent)]);
         let stats = world.hub.stats();
-        assert!(stats.queued_bytes <= 50 * 10_000, "{stats:?}");
+        assert!(stats.queued_bytes <= 10_000, "{stats:?}");
         assert!(stats.history_bytes <= 20_000, "{stats:?}");
     }
     let stats = world.hub.stats();
     assert_eq!(
-        (stats.lagged, stats.queued_bytes),
+        (stats.overflows, stats.queued_bytes),
         (50, 0),
         "each watch lagged once and its queue is empty"
     );
@@ -424,6 +428,73 @@ fn selectors_match_prefix_and_namespace() {
     assert_eq!(prod.drain(), [step(3), step(4)]);
 }
 
+#[test]
+fn unrelated_writes_do_not_reset_watch() {
+    let mut world = World::new(tight(3, 2));
+    let mut idle = world.open(services(&["db"]), Start::Now).unwrap();
+    let mut slow = world.open(services(&["api"]), Start::Now).unwrap();
+    world.apply(0, vec![put("api", "a", "z1")]);
+    world.apply(0, (0..500).map(|n| put("web", "a", &format!("z{n}"))).collect());
+    world.apply(0, vec![put("api", "a", "z2"), put("db", "a", "z1")]);
+    assert_eq!(slow.drain(), [step(1), step(502)]);
+    assert_eq!(idle.drain(), [step(503)]);
+}
+
+#[test]
+fn revisions_merge_until_limit_or_repeated_instance() {
+    for (step_changes, expected) in [(3, [3, 6]), (100, [4, 6])] {
+        let mut world = World::new(HubLimits {
+            step_changes,
+            ..limits()
+        });
+        let mut watcher = world.open(all(), Start::Now).unwrap();
+        for (n, id) in ["a", "b", "c", "d", "b", "e"].into_iter().enumerate() {
+            world.apply(0, vec![put("web", id, &format!("z{n}"))]);
+        }
+        assert_eq!(watcher.drain(), expected.map(step));
+    }
+}
+
+#[test]
+fn snapshot_diff_is_a_separate_step() {
+    let mut world = World::new(HubLimits::default());
+    let mut watcher = world.open(all(), Start::Now).unwrap();
+    world.apply(0, vec![put("web", "a", "z1")]);
+    world.apply_unpublished(0, vec![put("web", "b", "z1"), put("web", "c", "z1")]);
+    world.install();
+    world.apply(0, vec![put("web", "d", "z1"), put("web", "e", "z1")]);
+    assert_eq!(watcher.drain(), [1, 3, 5].map(step));
+}
+
+#[test]
+fn watchers_at_same_cursor_share_step() {
+    let mut world = World::new(HubLimits::default());
+    let [mut early, mut one, mut other] = [(); 3].map(|()| world.hub.watch(all(), Start::Now).unwrap());
+    world.apply(0, vec![put("web", "a", "z1")]);
+    assert_eq!(next_changes(&mut early).len(), 1);
+    world.apply(0, vec![put("web", "b", "z1")]);
+    let changes = next_changes(&mut one);
+    assert_eq!((changes.len(), next_changes(&mut early).len()), (2, 1));
+    assert!(std::ptr::eq(&*changes, &*next_changes(&mut other)));
+    assert!(other.is_drained());
+    assert_eq!(world.hub.stats().queued_bytes, 0);
+}
+
+#[test]
+fn lagged_watcher_does_not_affect_its_group() {
+    let mut world = with_instances(tight(100, 3), 4);
+    let mut watchers = [4, 2, 1].map(Revision).map(|after| {
+        let view = world.expected.lock().unwrap().selected(&all(), after);
+        Observer::open(&world.hub, &world.expected, all(), Start::After(after), view).unwrap()
+    });
+    world.apply(0, vec![put("web", "i5", "z1")]);
+    assert_eq!(world.hub.stats().overflows, 1);
+    assert_eq!(watchers[0].drain(), [step(5)]);
+    assert_eq!(watchers[1].drain(), [3, 4, 5].map(step));
+    assert_eq!(watchers[2].watch_position(), Revision(1));
+    assert_eq!(watchers[2].drain(), [step(5)]);
+}
+
 #[tokio::test]
 async fn waiting_watcher_is_woken() {
     let mut world = World::new(limits());
@@ -440,10 +511,10 @@ async fn dropped_next_call_loses_no_changes() {
     let mut world = World::new(limits());
     let mut watcher = world.open(all(), Start::Now).unwrap();
     for i in 0..10 {
-        assert_eq!(watcher.poll(), Seen::Nothing);
+        assert_eq!(watcher.poll(), Outcome::Pending);
         tokio::select! {
             biased;
-            seen = watcher.next() => panic!("{seen:?} although nothing was published"),
+            outcome = watcher.next() => panic!("{outcome:?} although nothing was published"),
             () = tokio::task::yield_now() => {}
         }
         world.apply(0, vec![put("web", &format!("i{i}"), "z1")]);
@@ -482,5 +553,5 @@ async fn waiters_are_woken_at_index_and_revision() {
 async fn within_deadline<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(Duration::from_secs(10), future)
         .await
-        .expect("it happens within 10 s")
+        .expect("timed out after 10 s")
 }

@@ -2,18 +2,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    future::poll_fn,
     sync::{Arc, Mutex},
 };
 
-use futures_util::FutureExt;
 use roster::{
     model::{
         Hold, Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, LeaseId, LeaseTime, LogIndex, Match,
         MatchField, MatchOp, Metadata, Namespace, Revision, Scope, Selector, ServiceName, Status, Tags, Ttl,
     },
     registry::{Applied, BatchRegister, Change, Command, Deregister, Entry, Register, Registry, State},
-    watch::{ChangeKind, Delivery, GoneReason, Hub, HubLimits, ResetReason, Start, Watch, WatchError},
+    watch::{ChangeKind, Delivery, Hub, HubLimits, RemovalReason, ResetReason, Start, Watch, WatchError},
 };
 
 /// All instances of a registry or of a watcher's view.
@@ -52,7 +50,7 @@ impl ExpectedStates {
         steps
     }
 
-    fn remember(&mut self, changes: &[Change]) {
+    fn record(&mut self, changes: &[Change]) {
         for revision in changes.chunk_by(|one, next| one.revision == next.revision) {
             let mut instances = Instances::clone(&self.at(revision[0].revision));
             for change in revision {
@@ -86,17 +84,17 @@ impl World {
         }
     }
 
-    /// Applies one entry, `later_ms` of lease time after the previous one, and publishes it.
-    pub(crate) fn apply(&mut self, later_ms: u64, commands: Vec<Command>) -> Applied {
-        let applied = self.apply_unpublished(later_ms, commands);
+    /// Applies one entry, `elapsed_ms` of lease time after the previous one, and publishes it.
+    pub(crate) fn apply(&mut self, elapsed_ms: u64, commands: Vec<Command>) -> Applied {
+        let applied = self.apply_unpublished(elapsed_ms, commands);
         let state = self.registry.state().clone();
         self.hub.publish(state, self.applied, applied.changes.clone());
         applied
     }
 
     /// Applies one entry without publishing it. The hub receives it later, with a snapshot.
-    pub(crate) fn apply_unpublished(&mut self, later_ms: u64, commands: Vec<Command>) -> Applied {
-        self.clock.0 += later_ms * 1_000_000;
+    pub(crate) fn apply_unpublished(&mut self, elapsed_ms: u64, commands: Vec<Command>) -> Applied {
+        self.clock.0 += elapsed_ms * 1_000_000;
         self.applied = self.applied.next();
         let applied = self.registry.apply(&Entry {
             stamp: self.clock,
@@ -104,7 +102,7 @@ impl World {
             renewals: Vec::new(),
             requests: commands.into_iter().map(Into::into).collect(),
         });
-        self.expected.lock().unwrap().remember(&applied.changes);
+        self.expected.lock().unwrap().record(&applied.changes);
         applied
     }
 
@@ -135,12 +133,12 @@ impl World {
 /// A watcher that checks each delivery.
 pub(crate) struct Observer {
     watch: Watch,
-    memory: Arc<Mutex<ExpectedStates>>,
+    expected: Arc<Mutex<ExpectedStates>>,
     pub(crate) view: Instances,
     /// The revision that the last delivery led to.
     pub(crate) position: Revision,
     /// Whether the watcher has a view. If the watch starts with a snapshot, it has none before that arrives.
-    whole: bool,
+    has_view: bool,
     /// Whether the last delivery was a snapshot and the watcher hasn't caught up since then. Until it has, no other
     /// snapshot may follow.
     after_snapshot: bool,
@@ -148,8 +146,8 @@ pub(crate) struct Observer {
 
 /// The result of polling a watch once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
-    Nothing,
+pub(crate) enum Outcome {
+    Pending,
     Snapshot(Option<ResetReason>),
     /// Changes that led to this revision.
     Step(Revision),
@@ -175,9 +173,9 @@ impl Observer {
         Ok(Self {
             position,
             watch,
-            memory: Arc::clone(expected),
+            expected: Arc::clone(expected),
             view,
-            whole: has_view,
+            has_view,
             after_snapshot: false,
         })
     }
@@ -186,8 +184,8 @@ impl Observer {
     pub(crate) fn watch_position(&self) -> Revision {
         let position = self.watch.position();
         assert!(position >= self.position, "the position went back");
-        if self.whole {
-            let expected = self.memory.lock().unwrap();
+        if self.has_view {
+            let expected = self.expected.lock().unwrap();
             assert_eq!(
                 self.view,
                 expected.selected(self.watch.selector(), position),
@@ -197,58 +195,63 @@ impl Observer {
         position
     }
 
-    /// Polls the watch once. If nothing is ready, the future is dropped.
-    pub(crate) fn poll(&mut self) -> Seen {
-        match self.watch.next().now_or_never() {
-            Some(delivery) => self.take(delivery),
+    /// Polls the watch once.
+    pub(crate) fn poll(&mut self) -> Outcome {
+        match self.watch.try_next() {
+            Some(delivery) => self.apply(delivery),
             None => {
                 self.after_snapshot = false;
-                Seen::Nothing
+                Outcome::Pending
             }
         }
     }
 
     /// Polls the watch until nothing is ready, and returns the results.
-    pub(crate) fn drain(&mut self) -> Vec<Seen> {
+    pub(crate) fn drain(&mut self) -> Vec<Outcome> {
         let mut all = Vec::new();
         loop {
             match self.poll() {
-                Seen::Nothing => return all,
-                seen => all.push(seen),
+                Outcome::Pending => return all,
+                outcome => all.push(outcome),
             }
         }
     }
 
-    pub(crate) async fn next(&mut self) -> Seen {
-        let delivery = poll_fn(|cx| {
-            let next = self.watch.poll_next(cx);
-            self.after_snapshot &= next.is_ready();
-            next
+    pub(crate) async fn next(&mut self) -> Outcome {
+        let mut next = Box::pin(self.watch.next());
+        let delivery = std::future::poll_fn(|cx| {
+            let poll = next.as_mut().poll(cx);
+            self.after_snapshot &= poll.is_ready();
+            poll
         })
         .await;
-        self.take(delivery)
+        drop(next);
+        self.apply(delivery)
     }
 
     /// Applies a delivery to the view and checks everything that a watcher may rely on.
-    fn take(&mut self, delivery: Delivery) -> Seen {
+    fn apply(&mut self, delivery: Delivery) -> Outcome {
         let before = self.position;
         let selector = self.watch.selector().clone();
-        let seen = match delivery {
+        let outcome = match delivery {
             Delivery::Snapshot { state, reset } => {
                 assert!(!self.after_snapshot, "two snapshots in a row");
-                assert_eq!(reset.is_some(), self.whole || reset == Some(ResetReason::OtherCluster));
+                assert_eq!(
+                    reset.is_some(),
+                    self.has_view || reset == Some(ResetReason::OtherCluster)
+                );
                 assert!(state.revision() >= before, "the snapshot is older than the view");
                 self.position = state.revision();
                 self.view = state
                     .select(&selector, None)
                     .map(|instance| (instance.key().clone(), Arc::clone(instance)))
                     .collect();
-                self.whole = true;
+                self.has_view = true;
                 self.after_snapshot = true;
-                Seen::Snapshot(reset)
+                Outcome::Snapshot(reset)
             }
             Delivery::Changes { changes, revision } => {
-                assert!(self.whole, "changes before the snapshot");
+                assert!(self.has_view, "changes before the snapshot");
                 assert!(revision > before, "revision {revision} after {before}");
                 assert!(!changes.is_empty(), "a step without changes");
                 assert!(
@@ -258,15 +261,15 @@ impl Observer {
                 let mut keys = BTreeSet::new();
                 for change in changes.iter() {
                     assert!(change.revision > before && change.revision <= revision);
-                    let key = self.change(change.kind.clone(), revision);
+                    let key = self.change(change.kind.clone(), change.revision);
                     assert!(keys.insert(key.clone()), "{key} twice in one step");
                 }
                 self.position = revision;
                 self.after_snapshot = false;
-                Seen::Step(revision)
+                Outcome::Step(revision)
             }
         };
-        let expected = self.memory.lock().unwrap();
+        let expected = self.expected.lock().unwrap();
         assert_eq!(
             self.view,
             expected.selected(&selector, self.position),
@@ -275,7 +278,7 @@ impl Observer {
         );
         drop(expected);
         self.watch_position();
-        seen
+        outcome
     }
 
     fn change(&mut self, kind: ChangeKind, revision: Revision) -> InstanceKey {
@@ -286,8 +289,8 @@ impl Observer {
                     self.watch.selector().selects(&instance),
                     "{key} doesn't match the selector"
                 );
-                let former = self.view.insert(key.clone(), Arc::clone(&instance));
-                assert_ne!(former, Some(instance), "{key} was delivered twice");
+                let previous = self.view.insert(key.clone(), Arc::clone(&instance));
+                assert_ne!(previous, Some(instance), "{key} was delivered twice");
                 key
             }
             ChangeKind::Remove(key, reason) => {
@@ -295,24 +298,24 @@ impl Observer {
                     self.view.remove(&key).is_some(),
                     "{key} was removed, but isn't in the view"
                 );
-                let lives = self.memory.lock().unwrap().at(revision).contains_key(&key);
+                let exists = self.expected.lock().unwrap().at(revision).contains_key(&key);
                 if let Some(reason) = reason {
-                    assert_eq!(lives, reason == GoneReason::LeftSelector, "{key}");
+                    assert_eq!(exists, reason == RemovalReason::LeftSelector, "{key}");
                 }
                 key
             }
         }
     }
 
-    /// Ends the watch and returns what the watcher needs to resume elsewhere.
-    pub(crate) fn end(self) -> (Selector, Revision, Instances) {
-        assert!(self.whole, "a watcher without a view can't resume");
+    /// Closes the watch and returns what the watcher needs to resume elsewhere.
+    pub(crate) fn close(self) -> (Selector, Revision, Instances) {
+        assert!(self.has_view, "a watcher without a view can't resume");
         let position = self.watch_position();
-        (self.watch.selector().clone(), position, self.view)
+        (Selector::clone(self.watch.selector()), position, self.view)
     }
 
     pub(crate) fn has_view(&self) -> bool {
-        self.whole
+        self.has_view
     }
 }
 
@@ -412,9 +415,12 @@ pub(crate) fn in_zone(selector: Selector, zone: &str) -> Selector {
     }
 }
 
-/// Returns the default limits. These tests don't reach them, so each test lowers only those that it needs.
+/// Returns the default limits, but with one revision per step.
 pub(crate) fn limits() -> HubLimits {
-    HubLimits::default()
+    HubLimits {
+        step_changes: 1,
+        ..HubLimits::default()
+    }
 }
 
 /// Waits until the hub has published a revision.
