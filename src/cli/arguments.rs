@@ -4,6 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use roster_client::{DEFAULT_ENDPOINTS, Endpoints};
+use tokio::runtime::{Builder, Runtime};
 
 #[cfg(feature = "server")]
 use super::server::{DevArgs, ServerArgs};
@@ -21,7 +22,7 @@ use super::{
     resolve::ResolveArgs,
     run::RunArgs,
     services::{NamespacesArgs, ServicesArgs},
-    session::{Exit, Session},
+    session::Session,
     values,
     wait::WaitArgs,
     watch::WatchArgs,
@@ -42,8 +43,8 @@ pub(super) enum Format {
 /// The options that all commands accept.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
-pub(super) struct Global {
-    /// Client addresses of the nodes, tried in turn; a port alone belongs to the preceding host
+pub(super) struct GlobalArgs {
+    /// Client addresses of the nodes, tried in turn; a bare port reuses the preceding host
     #[arg(
         long,
         global = true,
@@ -58,7 +59,7 @@ pub(super) struct Global {
     /// Output format
     #[arg(long, short, global = true, value_enum, value_name = "FORMAT", default_value_t)]
     pub(super) output: Format,
-    /// Time limit for a call, including retries [default: 10s; health and cluster status: 2s]
+    /// Timeout of a call, including retries [default: 10s; health and cluster status: 2s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = values::parse_nonzero_duration)]
     pub(super) timeout: Option<Duration>,
 }
@@ -83,9 +84,9 @@ Exit codes:
   3  cluster unavailable: no leader, quorum or connection
   4  outcome unknown: the write may have been applied"
 )]
-pub struct Arguments {
+pub(super) struct Arguments {
     #[command(flatten)]
-    global: Global,
+    global: GlobalArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -123,81 +124,64 @@ enum Command {
 impl Arguments {
     /// Runs the command and returns the exit code of the process.
     pub(super) fn run(self) -> ExitCode {
-        let Self { global, command } = self;
-        let mut output = match &command {
+        let output = match &self.command {
             #[cfg(feature = "server")]
-            Command::Server(_) | Command::Dev(_) => Output::server_stdio(global.output),
-            _ => Output::stdio(global.output),
+            Command::Server(_) | Command::Dev(_) => Output::server_stdio(self.global.output),
+            _ => Output::stdio(self.global.output),
         };
-        let result = match command {
-            #[cfg(feature = "server")]
-            Command::Server(args) => args.run(&mut output),
-            #[cfg(feature = "server")]
-            Command::Dev(args) => args.run(&mut output),
-            Command::Completion(args) => args.run(&mut output),
-            command => return run_with_client(&global, command, output),
-        };
-        finish(output, result.map(|()| Exit::DONE))
-    }
-}
-
-/// Runs a command that calls the cluster, on a tokio runtime of its own.
-fn run_with_client(global: &Global, command: Command, output: Output) -> ExitCode {
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    // A single thread isn't enough: a terminal that stops reading must not delay renewals in the background. `bench`
-    // uses one thread per processor.
-    if !matches!(command, Command::Bench(_)) {
-        runtime.worker_threads(2);
-    }
-    let runtime = runtime.enable_all().build();
-    let runtime = match runtime {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            let failure = Failure::Failed(format!("cannot start the tokio runtime: {error}"));
-            return finish(output, Err(failure));
-        }
-    };
-    runtime.block_on(async {
-        let mut session = Session::new(global, output);
-        let result = dispatch(command, &mut session).await;
-        finish(session.output, result)
-    })
-}
-
-async fn dispatch(command: Command, session: &mut Session) -> Result<Exit, Failure> {
-    match command {
-        Command::Register(args) => args.run(session).await,
-        Command::Run(args) => return args.run(session).await,
-        Command::Deregister(args) => args.run(session).await,
-        Command::Update(args) => args.run(session).await,
-        Command::Get(args) => args.run(session).await,
-        Command::List(args) => args.run(session).await,
-        Command::Watch(args) => args.run(session).await,
-        Command::Services(args) => args.run(session).await,
-        Command::Namespaces(args) => args.run(session).await,
-        Command::Resolve(args) => args.run(session).await,
-        Command::Wait(args) => args.run(session).await,
-        Command::Lease(command) => command.run(session).await,
-        Command::Cluster(command) => command.run(session).await,
-        Command::Health(args) => args.run(session).await,
-        Command::Bench(workload) => bench::run(*workload, session).await,
-        Command::Completion(_) => unreachable!("runs without a session"),
-        #[cfg(feature = "server")]
-        Command::Server(_) | Command::Dev(_) => unreachable!("runs without a session"),
-    }
-    .map(|()| Exit::DONE)
-}
-
-/// Flushes the output, prints the error if the command failed, and returns the exit code.
-fn finish(mut output: Output, result: Result<Exit, Failure>) -> ExitCode {
-    let result = result.and_then(|exit| output.flush().map(|()| exit));
-    match result {
-        Ok(exit) => exit.into(),
-        Err(failure) => {
-            output.failure(&failure);
-            ExitCode::from(failure.exit_code())
+        let mut session = Session::new(self.global, output);
+        let result = self.command.run(&mut session);
+        match result.and_then(|code| session.output.flush().map(|()| code)) {
+            Ok(code) => code,
+            Err(failure) => {
+                session.output.failure(&failure);
+                failure.exit_code().into()
+            }
         }
     }
+}
+
+impl Command {
+    fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
+        match self {
+            #[cfg(feature = "server")]
+            Self::Server(args) => args.run(&mut session.output),
+            #[cfg(feature = "server")]
+            Self::Dev(args) => args.run(&mut session.output),
+            Self::Completion(args) => args.run(&mut session.output),
+            Self::Run(args) => return block_on(args.run(session)),
+            Self::Register(args) => block_on(args.run(session)),
+            Self::Deregister(args) => block_on(args.run(session)),
+            Self::Update(args) => block_on(args.run(session)),
+            Self::Get(args) => block_on(args.run(session)),
+            Self::List(args) => block_on(args.run(session)),
+            Self::Watch(args) => block_on(args.run(session)),
+            Self::Services(args) => block_on(args.run(session)),
+            Self::Namespaces(args) => block_on(args.run(session)),
+            Self::Resolve(args) => block_on(args.run(session)),
+            Self::Wait(args) => block_on(args.run(session)),
+            Self::Lease(args) => block_on(args.run(session)),
+            Self::Cluster(args) => block_on(args.run(session)),
+            Self::Health(args) => block_on(args.run(session)),
+            // Benchmarks use one thread per CPU.
+            Self::Bench(workload) => build(&mut Builder::new_multi_thread())?.block_on(bench::run(*workload, session)),
+        }?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Runs a command on a runtime with worker threads, so that a blocked terminal can't delay lease renewals.
+fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = build(Builder::new_multi_thread().worker_threads(2))?;
+    let result = runtime.block_on(command);
+    // Don't wait for DNS lookups that have timed out.
+    runtime.shutdown_background();
+    result
+}
+
+fn build(builder: &mut Builder) -> Result<Runtime, Failure> {
+    let result = builder.enable_all().build();
+    result.map_err(|error| Failure::Failed(format!("cannot start the tokio runtime: {error}")))
 }
 
 #[cfg(test)]
@@ -221,9 +205,9 @@ mod tests {
                     continue;
                 }
                 assert!(sub.get_about().is_some(), "{path} has no help");
-                let after = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
-                assert!(after.contains("Examples:"), "{path} has no examples");
-                assert!(after.contains("  roster "), "{path} has no examples");
+                let examples = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
+                assert!(examples.contains("Examples:"), "{path} has no examples");
+                assert!(examples.contains("  roster "), "{path} has no examples");
             }
         }
         check(&Arguments::command(), "roster");
@@ -231,15 +215,15 @@ mod tests {
 
     #[test]
     fn global_options_work_before_and_after_command() {
-        for words in [["roster", "-o", "json", "list"], ["roster", "list", "-o", "json"]] {
-            let arguments = Arguments::try_parse_from(words).expect("valid");
+        for args in [["roster", "-o", "json", "list"], ["roster", "list", "-o", "json"]] {
+            let arguments = Arguments::try_parse_from(args).unwrap();
             assert_eq!(arguments.global.output, Format::Json);
         }
     }
 
     #[test]
     fn contradictory_arguments_are_usage_errors() {
-        for words in [
+        for args in [
             &["roster", "register", "web", "--ttl", "5s", "--permanent"][..],
             &["roster", "register", "web", "--lease", "3", "--hold"],
             &["roster", "register"],
@@ -250,8 +234,8 @@ mod tests {
             &["roster", "wait", "web"],
             &["roster", "list", "-o", "yaml"],
         ] {
-            let error = Arguments::try_parse_from(words).expect_err("contradiction");
-            assert_eq!(error.exit_code(), 2, "{words:?}");
+            let error = Arguments::try_parse_from(args).expect_err("the arguments are invalid");
+            assert_eq!(error.exit_code(), 2, "{args:?}");
         }
     }
 }

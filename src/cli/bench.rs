@@ -3,20 +3,20 @@
 use futures_util::{StreamExt as _, stream};
 use roster_bench::{Console, Roster, Workload, measure::Report};
 
-use super::{failure::Failure, interrupt::Interrupts, output::Output, session::Session, table::Table};
+use super::{failure::Failure, output::Output, session::Session, signals::Signals, table::Columns};
 
 pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(), Failure> {
     let backend = Roster {
         client: session.client.clone(),
         namespace: session.namespace(),
     };
-    let interrupts = stream::unfold(Interrupts::listen()?, |mut interrupts| async {
+    let interrupts = stream::unfold(Signals::interrupts()?, |mut interrupts| async {
         interrupts.next().await;
         Some(((), interrupts))
     });
     let mut console = Printer {
         output: &mut session.output,
-        printed: Ok(()),
+        print_result: Ok(()),
     };
     let session = roster_bench::Session {
         backend,
@@ -25,7 +25,7 @@ pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(),
         interrupts: interrupts.boxed(),
     };
     let result = workload.run(session).await;
-    console.printed?;
+    console.print_result?;
     result.map_err(|failure| match failure {
         roster_bench::Failure::Usage(text) => Failure::Usage(text),
         roster_bench::Failure::Call(error) => Failure::Call(error),
@@ -37,7 +37,7 @@ pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(),
 struct Printer<'a> {
     output: &'a mut Output,
     /// The result of printing the report. An error is returned after the run has cleaned up.
-    printed: Result<(), Failure>,
+    print_result: Result<(), Failure>,
 }
 
 impl Console for Printer<'_> {
@@ -45,16 +45,16 @@ impl Console for Printer<'_> {
         self.output.note(text);
     }
 
-    fn progress(&mut self, text: &str, forced: bool) {
-        self.output.progress(text, forced);
+    fn progress(&mut self, text: &str, force: bool) {
+        self.output.progress(text, force);
     }
 
     fn end_progress(&mut self) {
-        self.output.end_progress();
+        self.output.clear_progress();
     }
 
     fn report(&mut self, report: &Report) {
-        self.printed = print(report, self.output);
+        self.print_result = print(report, self.output);
     }
 }
 
@@ -62,10 +62,10 @@ fn print(report: &Report, output: &mut Output) -> Result<(), Failure> {
     if output.is_json() {
         output.line(&report.object().to_string())?;
     } else {
-        let mut table = Table::new(Report::HEADINGS);
-        report.rows().into_iter().for_each(|row| table.row(row));
-        output.table(&table)?;
-        report.lines().iter().try_for_each(|line| output.line(line))?;
+        let mut rows = vec![Report::HEADINGS.map(String::from)];
+        rows.extend(report.rows());
+        output.lines(Columns::default().lines(&rows))?;
+        output.lines(report.lines())?;
         report.notes().iter().for_each(|note| output.note(note));
     }
     output.flush()

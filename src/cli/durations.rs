@@ -1,39 +1,38 @@
-//! Formats durations and ages for people: `250ms`, `15s`, `1m30s`, `3d4h`.
+//! Formats the durations and timestamps in responses: `250ms`, `15s`, `1m30s`, `3d4h`.
 
 use std::time::{Duration, SystemTime};
 
-pub(super) use roster_bench::durations::{exact, json};
+use roster_api::time::{duration_from_proto, format_duration};
 
-use crate::wire::time::duration_from_proto;
-
-/// Formats an age like [`exact`], but in whole seconds unless it is less than one.
+/// Formats an age like [`format_duration`], but in whole seconds unless it is less than one.
 pub(super) fn age(duration: Duration) -> String {
     if duration.as_secs() == 0 {
-        exact(duration)
+        format_duration(duration)
     } else {
-        exact(Duration::from_secs(duration.as_secs()))
+        format_duration(Duration::from_secs(duration.as_secs()))
     }
 }
 
 /// Formats a duration from a response, or returns `-` if there is none.
-pub(super) fn or_dash(duration: Option<&prost_types::Duration>) -> String {
+pub(super) fn or_dash(duration: Option<prost_types::Duration>) -> String {
     duration
-        .copied()
         .and_then(duration_from_proto)
-        .map_or_else(|| "-".into(), exact)
+        .map_or_else(|| "-".into(), format_duration)
 }
 
 /// Formats the time since a wall-clock timestamp, or returns `-` if there is none. A timestamp in the future, from a
 /// clock that is ahead, counts as now.
-pub(super) fn since(instant: Option<&prost_types::Timestamp>, now: SystemTime) -> String {
-    let Some(instant) = instant else {
-        return "-".into();
-    };
-    SystemTime::try_from(*instant).map_or_else(|_| "-".into(), |then| age(now.duration_since(then).unwrap_or_default()))
+pub(super) fn since(timestamp: Option<prost_types::Timestamp>, now: SystemTime) -> String {
+    match timestamp.map(SystemTime::try_from) {
+        Some(Ok(time)) => age(now.duration_since(time).unwrap_or_default()),
+        _ => "-".into(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use roster_api::time::duration_to_json;
+
     use super::*;
 
     #[test]
@@ -52,19 +51,19 @@ mod tests {
             (86_400_000, "1d"),
             (273_600_000, "3d4h"),
         ] {
-            assert_eq!(exact(Duration::from_millis(ms)), text);
+            assert_eq!(format_duration(Duration::from_millis(ms)), text);
         }
         assert_eq!(age(Duration::from_millis(2_345)), "2s");
-        assert_eq!(json(Duration::from_millis(1_500)), "1.5s");
-        assert_eq!(json(Duration::from_secs(10)), "10s");
+        assert_eq!(duration_to_json(Duration::from_millis(1_500)), "1.5s");
+        assert_eq!(duration_to_json(Duration::from_secs(10)), "10s");
     }
 
     #[test]
     fn future_timestamp_counts_as_now() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
-        let at = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
-        assert_eq!(since(Some(&at(40)), now), "1m");
-        assert_eq!(since(Some(&at(400)), now), "0ms");
+        let timestamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
+        assert_eq!(since(Some(timestamp(40)), now), "1m");
+        assert_eq!(since(Some(timestamp(400)), now), "0ms");
         assert_eq!(since(None, now), "-");
     }
 }

@@ -1,17 +1,17 @@
 //! `roster deregister`, `roster update` and `roster get`, which work on one existing instance.
 
-use std::time::SystemTime;
+use std::{collections::BTreeMap, time::SystemTime};
 
 use clap::Args;
+use roster_api::v1;
 
 use super::{
     failure::Failure,
     instance,
     select::ReadArgs,
     session::Session,
-    values::{EntryChange, TagChange, existing_instance_key, lease_id, status},
+    values::{EntryChange, TagChange, existing_instance_key, parse_lease_id, parse_status},
 };
-use crate::wire::v1;
 
 /// The instance that a command works on.
 #[derive(Args, Clone, Debug)]
@@ -44,7 +44,7 @@ pub(super) struct DeregisterArgs {
     #[arg(long, value_name = "N", default_value_t)]
     incarnation: i64,
     /// Deregister the instance only if it has this lease
-    #[arg(long, value_name = "LEASE", value_parser = lease_id)]
+    #[arg(long, value_name = "LEASE", value_parser = parse_lease_id)]
     lease: Option<i64>,
     /// Fail unless the record's last change was at this revision
     #[arg(long, value_name = "REVISION")]
@@ -65,7 +65,7 @@ impl DeregisterArgs {
         if session.output.is_json() {
             return session.output.message("DeregisterResponse", &response);
         }
-        let key = instance::key_text(&key);
+        let key = instance::format_key(&key);
         session.output.line(&if response.existed {
             format!("deregistered {key}")
         } else {
@@ -83,9 +83,9 @@ Examples:
   roster update web/1 --meta build=42 --meta old-")]
 pub(super) struct UpdateArgs {
     #[command(flatten)]
-    which: TargetArgs,
+    target: TargetArgs,
     /// New status: STARTING, UP, DRAINING or DOWN
-    #[arg(long, value_parser = status)]
+    #[arg(long, value_parser = parse_status)]
     status: Option<v1::instance::Status>,
     /// New weight for load balancing, 0 to 65535; 0 = no traffic
     #[arg(long, value_name = "N")]
@@ -109,17 +109,14 @@ pub(super) struct UpdateArgs {
 
 impl UpdateArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let key = self.which.key(session, "update")?;
+        let key = self.target.key(session, "update")?;
         let request = self.request(key.clone())?;
         let response = session.client.update(request).await?;
         if session.output.is_json() {
             return session.output.message("UpdateResponse", &response);
         }
-        let revision = response
-            .instance
-            .map(|instance| instance.mod_revision)
-            .unwrap_or_default();
-        let key = instance::key_text(&key);
+        let revision = response.instance.unwrap_or_default().mod_revision;
+        let key = instance::format_key(&key);
         session.output.line(&if response.changed {
             format!("updated {key} (revision {revision})")
         } else {
@@ -128,12 +125,12 @@ impl UpdateArgs {
     }
 
     fn request(self, key: v1::InstanceKey) -> Result<v1::UpdateRequest, Failure> {
-        let nothing = self.status.is_none()
+        let is_empty = self.status.is_none()
             && self.weight.is_none()
             && self.version.is_none()
             && self.tags.is_empty()
             && self.metadata.is_empty();
-        if nothing {
+        if is_empty {
             return Err(Failure::Usage(
                 "nothing to change: specify --status, --weight, --version, --tag or --meta".into(),
             ));
@@ -145,7 +142,11 @@ impl UpdateArgs {
             version: self.version,
             expected_mod_revision: self.expect,
             incarnation: self.incarnation,
-            ..Default::default()
+            add_tags: Vec::new(),
+            remove_tags: Vec::new(),
+            set_metadata: BTreeMap::new(),
+            remove_metadata: Vec::new(),
+            request_id: String::new(),
         };
         for change in self.tags {
             match change {
@@ -155,8 +156,8 @@ impl UpdateArgs {
         }
         for change in self.metadata {
             match change {
-                EntryChange::Set(entry) => {
-                    request.set_metadata.insert(entry.key, entry.value);
+                EntryChange::Set((key, value)) => {
+                    request.set_metadata.insert(key, value);
                 }
                 EntryChange::Remove(key) => request.remove_metadata.push(key),
             }
@@ -173,14 +174,14 @@ Examples:
   roster get web/1 -o json | jq -r .instance.status")]
 pub(super) struct GetArgs {
     #[command(flatten)]
-    which: TargetArgs,
+    target: TargetArgs,
     #[command(flatten)]
     read: ReadArgs,
 }
 
 impl GetArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let key = self.which.key(session, "get")?;
+        let key = self.target.key(session, "get")?;
         let request = v1::GetRequest {
             key: Some(key),
             read: Some(self.read.options()?),
@@ -190,9 +191,7 @@ impl GetArgs {
             return session.output.message("GetResponse", &response);
         }
         let wide = session.output.is_wide();
-        let table = instance::table(response.instance.iter(), true, wide, SystemTime::now());
-        session.output.table(&table)?;
-        super::select::note_age(&mut session.output, response.header.as_ref());
-        Ok(())
+        let table = instance::table(response.instance.as_slice(), true, wide, SystemTime::now());
+        session.output.read_result(table.lines(), response.header)
     }
 }

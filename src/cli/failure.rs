@@ -2,114 +2,90 @@
 
 use std::{collections::BTreeMap, io};
 
-use roster_client::{Error, code_name};
+use roster_api::{
+    error::{Reason, WriteOutcome},
+    time::duration_to_json,
+};
+use roster_client::{Error, ErrorKind, code_name};
 use serde::Serialize;
 use tonic::Code;
 
-use super::durations;
-use crate::wire::error::{Reason, WriteOutcome};
-
-/// The error with which a command ends.
-#[derive(Debug)]
+/// The fatal error of a command.
+#[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     /// The arguments are invalid in a way that clap can't detect.
+    #[error("{0}")]
     Usage(String),
-    /// A call failed.
-    Call(Error),
-    /// Something else failed, or the result of a check was negative.
+    #[error("{}", format_call_error(.0))]
+    Call(#[from] Error),
+    /// Any other failure, such as a failed health check.
+    #[error("{0}")]
     Failed(String),
-    /// The cluster is unavailable.
+    #[error("{0}")]
     Unavailable(String),
-    /// The outcome is unknown.
-    Unknown(String),
+    #[error("{0}")]
+    OutcomeUnknown(String),
     /// A program couldn't be started. The exit code is the one that a shell would return.
+    #[error("{0}")]
     CannotStart(String, u8),
-    /// The output pipe is closed. The command ends without a message and with exit code 0.
+    /// The output pipe is closed. The command exits silently with code 0.
+    #[error("output pipe closed")]
     ClosedPipe,
-    /// The output can't be written for another reason.
+    #[error("cannot write the output: {0}")]
     Output(io::Error),
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Self {
-        Self::Call(error)
-    }
+    #[error("cannot encode JSON: {0}")]
+    Json(#[from] serde_json::Error),
 }
 
 impl Failure {
-    pub(super) const FAILED: u8 = 1;
-    pub(super) const USAGE: u8 = 2;
-    pub(super) const UNAVAILABLE: u8 = 3;
-    pub(super) const UNKNOWN: u8 = 4;
-
-    /// Returns the exit code.
+    /// Returns the exit code, as documented in `roster --help`.
     pub(super) fn exit_code(&self) -> u8 {
         match self {
-            Self::Usage(_) => Self::USAGE,
-            Self::Failed(_) | Self::Output(_) => Self::FAILED,
-            Self::Unavailable(_) => Self::UNAVAILABLE,
-            Self::Unknown(_) => Self::UNKNOWN,
-            Self::CannotStart(_, code) => *code,
+            Self::OutcomeUnknown(_) => 4,
+            Self::Call(error) if error.outcome() == Some(WriteOutcome::Unknown) => 4,
+            Self::Call(error) if error.reason() == Some(Reason::OutcomeUnknown) => 4,
+            Self::Call(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => 3,
+            Self::Unavailable(_) => 3,
+            Self::Usage(_) => 2,
+            Self::Call(_) | Self::Failed(_) | Self::Output(_) | Self::Json(_) => 1,
             Self::ClosedPipe => 0,
-            Self::Call(error) => {
-                if error.outcome() == Some(WriteOutcome::Unknown) || error.reason() == Some(Reason::OutcomeUnknown) {
-                    return Self::UNKNOWN;
-                }
-                match error.code() {
-                    Code::Unavailable | Code::DeadlineExceeded => Self::UNAVAILABLE,
-                    _ => Self::FAILED,
-                }
-            }
+            Self::CannotStart(_, code) => *code,
         }
     }
 
-    /// Returns one line that says what failed and what to do.
+    /// Returns the message as one line. Control characters are replaced, because the text may come from a server.
     pub(super) fn line(&self) -> String {
-        let text = match self {
-            Self::Usage(text)
-            | Self::Failed(text)
-            | Self::Unavailable(text)
-            | Self::Unknown(text)
-            | Self::CannotStart(text, _) => text.clone(),
-            Self::Output(error) => format!("cannot write the output: {error}"),
-            Self::ClosedPipe => String::new(),
-            Self::Call(error) => call_error(error),
-        };
-        // The text may come from a server. Make sure that it is one line and can't control the terminal.
-        text.replace(['\n', '\r', '\t'], " ").replace(char::is_control, "?")
+        let line = self.to_string().replace(['\n', '\r', '\t'], " ");
+        line.replace(char::is_control, "?")
     }
 
-    /// Returns the error as an object: `{code, reason, message, outcome, details}`.
     pub(super) fn object(&self) -> ErrorObject {
-        match self {
-            Self::Call(error) => ErrorObject::from_call(error),
-            Self::Usage(_) => self.plain(Code::InvalidArgument, None),
-            Self::Unavailable(_) => self.plain(Code::Unavailable, None),
-            Self::Unknown(_) => self.plain(Code::DeadlineExceeded, Some(WriteOutcome::Unknown)),
-            Self::Failed(_) | Self::CannotStart(..) => self.plain(Code::FailedPrecondition, None),
-            Self::Output(_) | Self::ClosedPipe => self.plain(Code::Internal, None),
-        }
-    }
-
-    fn plain(&self, code: Code, outcome: Option<WriteOutcome>) -> ErrorObject {
+        let code = match self {
+            Self::Call(error) => return ErrorObject::from_call(error),
+            Self::Usage(_) => Code::InvalidArgument,
+            Self::Unavailable(_) => Code::Unavailable,
+            Self::OutcomeUnknown(_) => Code::DeadlineExceeded,
+            Self::Failed(_) | Self::CannotStart(..) => Code::FailedPrecondition,
+            Self::Output(_) | Self::Json(_) | Self::ClosedPipe => Code::Internal,
+        };
         ErrorObject {
             code: code_name(code),
             reason: None,
             message: self.line(),
-            outcome: outcome.map(WriteOutcome::name),
+            outcome: matches!(self, Self::OutcomeUnknown(_)).then_some(WriteOutcome::Unknown.name()),
             details: Details::default(),
         }
     }
 }
 
-/// Returns the error of a call with advice on what to do.
-fn call_error(error: &Error) -> String {
+/// Formats the error of a call, with advice for the user.
+fn format_call_error(error: &Error) -> String {
     let mut line = error.to_string();
     if let Some(detail) = error.detail() {
-        for (field, problem) in &detail.violations {
+        for (field, description) in &detail.violations {
             // Most messages already contain the first field.
-            if !line.contains(field.as_str()) || !line.contains(problem.as_str()) {
-                line.push_str(&format!("; {field} {problem}"));
+            if !line.contains(field.as_str()) || !line.contains(description.as_str()) {
+                line.push_str(&format!("; {field} {description}"));
             }
         }
     }
@@ -124,15 +100,15 @@ fn call_error(error: &Error) -> String {
 }
 
 fn advice(error: &Error) -> Option<&'static str> {
-    match error {
-        Error::Unreachable { .. } => {
+    match &error.kind {
+        ErrorKind::Unreachable(..) => {
             Some("check that the cluster is running, and set its address with --endpoints or ROSTER_ENDPOINTS")
         }
-        Error::Grpc { .. } => Some("check that this is the client port of a Roster node"),
-        Error::Timeout { .. } => Some("try again, or increase --timeout"),
-        Error::ConnectionLost { .. } | Error::PagesExpired { .. } => Some("try again"),
-        Error::Incomplete { .. } => Some("client and server may have incompatible versions"),
-        Error::Api { detail, .. } => match detail.reason {
+        ErrorKind::Grpc(..) => Some("check that this is the client port of a Roster node"),
+        ErrorKind::Timeout(..) => Some("try again, or increase --timeout"),
+        ErrorKind::ConnectionLost(..) | ErrorKind::PagesExpired(..) => Some("try again"),
+        ErrorKind::Incomplete(..) => Some("client and server may have incompatible versions"),
+        ErrorKind::Api(detail) => match detail.reason {
             Reason::NoLeader | Reason::NoQuorum => {
                 Some("`roster cluster status` shows which nodes are down; reads still work with --stale")
             }
@@ -143,12 +119,12 @@ fn advice(error: &Error) -> Option<&'static str> {
             Reason::LeaseExists => Some("use another id, or the TTL of the existing lease"),
             Reason::RevisionMismatch => Some("read the record again, and retry with its current revision"),
             Reason::Fenced => Some(
-                "the instance was deregistered, or a later process has registered it; restart this process, or use \
+                "the instance was deregistered, or a newer process has registered it; restart this process, or use \
                  `--incarnation $(date +%s%N)`",
             ),
             Reason::RevisionInFuture => Some("check that the position is from this cluster"),
             Reason::TooManyInstances | Reason::TooManyLeases => {
-                Some("remove some, or increase the limit with `roster cluster settings`")
+                Some("remove unused instances or leases, or increase the limit with `roster cluster settings`")
             }
             Reason::DiskFull => Some("free space on the nodes' disks, or deregister instances"),
             Reason::TokenInvalid | Reason::NotAllowed => Some("ask the administrator of the cluster"),
@@ -167,7 +143,7 @@ fn advice(error: &Error) -> Option<&'static str> {
     }
 }
 
-/// An error for scripts. Every field is present, and `null` if it has no value.
+/// An error in JSON output. Every field is present, and `null` if it has no value.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ErrorObject {
@@ -211,33 +187,22 @@ struct Resource {
 }
 
 impl ErrorObject {
-    /// Returns the object for a failed call.
     pub(super) fn from_call(error: &Error) -> Self {
-        let mut details = Details {
-            endpoint: error.endpoint().map(str::to_owned),
-            ..Details::default()
-        };
+        let mut details = Details::default();
         let mut message = error.to_string();
-        if let Some(detail) = error.detail() {
-            detail.message.clone_into(&mut message);
-            details.leader.clone_from(&detail.leader);
+        if let Some(detail) = error.detail().cloned() {
+            let violation = |(field, description)| FieldViolation { field, description };
+            let quota = |(subject, description)| Quota { subject, description };
+            message = detail.message;
+            details.leader = detail.leader;
             details.revision = detail.revision.map(|revision| revision.to_string());
-            details.metadata.clone_from(&detail.metadata);
-            details.field_violations = detail
-                .violations
-                .iter()
-                .map(|(field, description)| FieldViolation {
-                    field: field.clone(),
-                    description: description.clone(),
-                })
-                .collect();
-            details.retry_after = detail.retry_after.map(durations::json);
-            details.quota = detail
-                .quota
-                .clone()
-                .map(|(subject, description)| Quota { subject, description });
-            details.resource = detail.resource.clone().map(|(r#type, name)| Resource { r#type, name });
+            details.metadata = detail.metadata;
+            details.field_violations = detail.violations.into_iter().map(violation).collect();
+            details.retry_after = detail.retry_after.map(duration_to_json);
+            details.quota = detail.quota.map(quota);
+            details.resource = detail.resource.map(|(r#type, name)| Resource { r#type, name });
         }
+        details.endpoint = Some(error.endpoint.clone());
         Self {
             code: code_name(error.code()),
             reason: error.reason().map(Reason::name),
@@ -252,41 +217,34 @@ impl ErrorObject {
 mod tests {
     use std::time::Duration;
 
-    use super::*;
-    use crate::wire::error::ApiError;
+    use roster_api::error::ApiError;
 
-    fn refused(reason: Reason, outcome: Option<WriteOutcome>) -> Failure {
-        Failure::Call(Error::Api {
-            endpoint: "n1:7400".into(),
-            detail: Box::new(ApiError {
-                outcome,
-                ..ApiError::new(reason, "test error")
-            }),
-        })
+    use super::*;
+
+    fn api_failure(reason: Reason, outcome: Option<WriteOutcome>) -> Failure {
+        let detail = ApiError {
+            outcome,
+            ..ApiError::new(reason, "test error")
+        };
+        Failure::Call(Error::new("n1:7400", ErrorKind::Api(Box::new(detail))))
     }
 
     #[test]
     fn failures_have_documented_exit_codes() {
         use WriteOutcome::{NotApplied, Unknown};
-        let no_answer = |outcome| {
-            Failure::Call(Error::Timeout {
-                endpoint: "n1:7400".into(),
-                waited: Duration::from_secs(1),
-                outcome,
-            })
-        };
+        let timeout = Error::new("n1:7400", ErrorKind::Timeout(Duration::from_secs(1)));
         for (failure, code) in [
-            (refused(Reason::InvalidField, Some(NotApplied)), 1),
-            (refused(Reason::InstanceNotFound, None), 1),
-            (refused(Reason::Fenced, Some(NotApplied)), 1),
+            (api_failure(Reason::InvalidField, Some(NotApplied)), 1),
+            (api_failure(Reason::InstanceNotFound, None), 1),
+            (api_failure(Reason::Fenced, Some(NotApplied)), 1),
             (Failure::Failed("no".into()), 1),
             (Failure::Usage("what?".into()), 2),
-            (refused(Reason::NoLeader, None), 3),
-            (refused(Reason::NoQuorum, Some(NotApplied)), 3),
-            (no_answer(None), 3),
-            (refused(Reason::LeaderChanged, Some(Unknown)), 4),
-            (refused(Reason::OutcomeUnknown, None), 4),
-            (no_answer(Some(Unknown)), 4),
+            (api_failure(Reason::NoLeader, None), 3),
+            (api_failure(Reason::NoQuorum, Some(NotApplied)), 3),
+            (timeout.clone().into(), 3),
+            (api_failure(Reason::LeaderChanged, Some(Unknown)), 4),
+            (api_failure(Reason::OutcomeUnknown, None), 4),
+            (timeout.with_outcome(Unknown).into(), 4),
             (Failure::ClosedPipe, 0),
         ] {
             assert_eq!(failure.exit_code(), code, "{failure:?}");
@@ -295,12 +253,8 @@ mod tests {
 
     #[test]
     fn error_is_one_line_without_control_characters() {
-        let failure = Failure::Call(Error::Grpc {
-            endpoint: "n1:7400".into(),
-            code: Code::Internal,
-            message: "two\nlines\x1b[31m".into(),
-            outcome: None,
-        });
+        let kind = ErrorKind::Grpc(Code::Internal, "two\nlines\x1b[31m".into());
+        let failure = Failure::Call(Error::new("n1:7400", kind));
         let line = failure.line();
         assert!(!line.contains(char::is_control), "{line:?}");
         assert!(line.contains("n1:7400 returned INTERNAL: two lines"), "{line}");
@@ -308,16 +262,14 @@ mod tests {
 
     #[test]
     fn json_error_has_code_reason_outcome_and_details() {
-        let failure = Failure::Call(Error::Api {
-            endpoint: "n1:7400".into(),
-            detail: Box::new(ApiError {
-                outcome: Some(WriteOutcome::NotApplied),
-                violations: vec![("instance.address".into(), "must not be empty".into())],
-                retry_after: None,
-                ..ApiError::new(Reason::InvalidField, "1 field is invalid")
-            }),
-        });
-        let json = serde_json::to_value(failure.object()).expect("plain data");
+        let detail = ApiError {
+            outcome: Some(WriteOutcome::NotApplied),
+            violations: vec![("instance.address".into(), "must not be empty".into())],
+            retry_after: None,
+            ..ApiError::new(Reason::InvalidField, "1 field is invalid")
+        };
+        let failure = Failure::Call(Error::new("n1:7400", ErrorKind::Api(Box::new(detail))));
+        let json = serde_json::to_value(failure.object()).unwrap();
         assert_eq!(json["code"], "INVALID_ARGUMENT");
         assert_eq!(json["reason"], "INVALID_FIELD");
         assert_eq!(json["message"], "1 field is invalid");
@@ -328,17 +280,19 @@ mod tests {
 
     #[test]
     fn error_line_has_invalid_fields_and_advice() {
-        let failure = Failure::Call(Error::Api {
-            endpoint: "n1:7400".into(),
-            detail: Box::new(ApiError {
-                violations: vec![("instance.address".into(), "must not be empty".into())],
-                ..ApiError::new(Reason::InvalidField, "1 field is invalid")
-            }),
-        });
+        let detail = ApiError {
+            violations: vec![("instance.address".into(), "must not be empty".into())],
+            ..ApiError::new(Reason::InvalidField, "1 field is invalid")
+        };
+        let failure = Failure::Call(Error::new("n1:7400", ErrorKind::Api(Box::new(detail))));
         assert_eq!(
             failure.line(),
             "INVALID_FIELD: 1 field is invalid; instance.address must not be empty"
         );
-        assert!(refused(Reason::NoQuorum, None).line().contains("roster cluster status"));
+        assert!(
+            api_failure(Reason::NoQuorum, None)
+                .line()
+                .contains("roster cluster status")
+        );
     }
 }

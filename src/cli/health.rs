@@ -8,10 +8,10 @@ use tonic_health::pb::health_check_response::ServingStatus;
 
 use super::{failure::Failure, session::Session};
 
-/// The default time limit. A probe must not hang.
+/// The default timeout. A probe must not hang.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The name under which the gRPC health service reports whether the node would answer a linearizable read.
-const READY: &str = "roster.v1.Registry";
+/// The name under which the gRPC health service reports whether the node can serve linearizable reads.
+const READINESS_SERVICE: &str = "roster.v1.Registry";
 
 /// Checks the health of a node
 ///
@@ -19,7 +19,7 @@ const READY: &str = "roster.v1.Registry";
 /// it doesn't respond within 2s (or --timeout).
 ///
 /// Without --ready, the node is healthy if its process and disk work, with or without a quorum. Use this for liveness
-/// probes, which restart the node. With --ready, it must also be able to answer a linearizable read. Use this for
+/// probes, which restart the node. With --ready, it must also be able to serve linearizable reads. Use this for
 /// readiness probes, which direct traffic, but never to restart a node.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -27,7 +27,7 @@ Examples:
   roster health --endpoints 127.0.0.1:7400
   roster health --ready --endpoints 127.0.0.1:7400")]
 pub(super) struct HealthArgs {
-    /// Also check whether the node would answer a linearizable read
+    /// Also check whether the node can serve linearizable reads
     #[arg(long)]
     ready: bool,
 }
@@ -36,16 +36,13 @@ impl HealthArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let options = Options {
             timeout: session.timeout.unwrap_or(TIMEOUT),
-            unavailable_timeout: Duration::ZERO,
-            unreachable_timeout: Duration::ZERO,
             connect_timeout: session.timeout.unwrap_or(TIMEOUT),
-            spread: false,
             ..session.client.options().clone()
         };
         let endpoint = session.client.endpoints().first().clone();
-        let node = Client::new(endpoint.clone().into(), options);
-        let service = if self.ready { READY } else { "" };
-        let response = node.health(service).await?;
+        let client = Client::for_node(endpoint.clone(), options);
+        let service = if self.ready { READINESS_SERVICE } else { "" };
+        let response = client.health(service).await?;
         let status = response.status();
         if session.output.is_json() {
             let object = serde_json::json!({ "status": status.as_str_name() });
@@ -56,8 +53,8 @@ impl HealthArgs {
         if status == ServingStatus::Serving {
             Ok(())
         } else {
-            let what = if self.ready { "ready" } else { "healthy" };
-            Err(Failure::Failed(format!("{endpoint} is not {what}")))
+            let condition = if self.ready { "ready" } else { "healthy" };
+            Err(Failure::Failed(format!("{endpoint} is not {condition}")))
         }
     }
 }

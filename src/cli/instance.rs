@@ -3,111 +3,126 @@
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use roster_api::{limits::WEIGHT_DEFAULT, v1};
+use roster_client::host_port;
 
 use super::{
+    address::local_address,
     durations,
-    table::Table,
-    values::{Entry, PortArg, parse_duration, status},
+    failure::Failure,
+    session::Session,
+    table::{Table, or_dash},
+    values::{instance_key, parse_duration, parse_entry, parse_port, parse_status},
 };
-use crate::wire::v1;
 
 /// The options that describe an instance, for `register` and `run`.
 #[derive(Args, Clone, Debug)]
 pub(super) struct InstanceArgs {
     /// Service that the instance provides, or SERVICE/ID
     #[arg(value_name = "SERVICE[/ID]")]
-    pub(super) service: String,
+    service: String,
     /// Id of the instance within the service [default: ADDRESS:PORT, or a generated id if there is no port]
     #[arg(long)]
-    pub(super) id: Option<String>,
+    id: Option<String>,
     /// IP address or host name of the instance [default: the local address that reaches the cluster]
     #[arg(long)]
     pub(super) address: Option<String>,
     /// Port, such as 8080, http=8080 or dns=53/udp; may be repeated
-    #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]")]
-    pub(super) ports: Vec<PortArg>,
+    #[arg(long = "port", value_name = "[NAME=]NUMBER[/PROTO]", value_parser = parse_port)]
+    ports: Vec<v1::Port>,
     /// Weight for load balancing, 0 to 65535; 0 = no traffic [default: 100]
     #[arg(long, value_name = "N")]
-    pub(super) weight: Option<u32>,
+    weight: Option<u32>,
     /// Zone in which the instance runs
     #[arg(long)]
-    pub(super) zone: Option<String>,
+    zone: Option<String>,
     /// Region in which the instance runs
     #[arg(long)]
-    pub(super) region: Option<String>,
+    region: Option<String>,
     /// Version of the instance (any text)
     #[arg(long)]
-    pub(super) version: Option<String>,
+    version: Option<String>,
     /// Tag by which clients can select the instance; may be repeated
     #[arg(long = "tag", value_name = "TAG")]
-    pub(super) tags: Vec<String>,
+    tags: Vec<String>,
     /// Metadata for clients; may be repeated
-    #[arg(long = "meta", value_name = "KEY=VALUE")]
-    pub(super) metadata: Vec<Entry>,
+    #[arg(long = "meta", value_name = "KEY=VALUE", value_parser = parse_entry)]
+    metadata: Vec<(String, String)>,
     /// Status: STARTING, UP, DRAINING or DOWN [default: UP]
-    #[arg(long, value_parser = status)]
+    #[arg(long, value_parser = parse_status)]
     pub(super) status: Option<v1::instance::Status>,
     /// Number that grows with each restart, so that an old process can't change the record of a newer one [default: the
     /// current time for run and --hold, otherwise 0 = none]
     #[arg(long, value_name = "N")]
-    pub(super) incarnation: Option<i64>,
+    incarnation: Option<i64>,
     /// Time after which the instance expires unless its lease is renewed, 1s to 24h [default: 15s]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) ttl: Option<Duration>,
 }
 
 impl InstanceArgs {
-    /// Returns the record with the given key and address.
-    pub(super) fn instance(&self, mut key: v1::InstanceKey, address: &str) -> v1::Instance {
+    pub(super) fn key(&self, session: &Session) -> Result<v1::InstanceKey, Failure> {
+        instance_key(session.namespace.as_deref(), &self.service, self.id.as_deref())
+    }
+
+    /// Builds the record. Fails if `--address` is missing and there is no route to the cluster.
+    pub(super) async fn record(&self, session: &Session) -> Result<v1::Instance, Failure> {
+        let mut key = self.key(session)?;
+        let no_route = |error| Failure::Unavailable(format!("{error}; set the address of the instance with --address"));
+        let endpoints = session.client.endpoints();
+        let address = match &self.address {
+            Some(address) => address.clone(),
+            None => local_address(endpoints).await.map_err(no_route)?.to_string(),
+        };
         if key.id.is_empty() {
-            key.id = self.default_id(address).unwrap_or_default();
+            key.id = self.default_id(&address).unwrap_or_default();
         }
-        v1::Instance {
+        // No `..Default::default()`: a new field must fail to compile until it has an option. Also add it to `table`.
+        Ok(v1::Instance {
             key: Some(key),
-            address: address.into(),
-            ports: self.ports.iter().map(v1::Port::from).collect(),
+            address,
+            ports: self.ports.clone(),
             weight: self.weight,
             region: self.region.clone().unwrap_or_default(),
             zone: self.zone.clone().unwrap_or_default(),
             version: self.version.clone().unwrap_or_default(),
             tags: self.tags.clone(),
-            metadata: self
-                .metadata
-                .iter()
-                .map(|entry| (entry.key.clone(), entry.value.clone()))
-                .collect(),
+            metadata: self.metadata.iter().cloned().collect(),
             status: self.status.unwrap_or_default().into(),
             incarnation: self.incarnation.unwrap_or_default(),
-            ..Default::default()
-        }
+            // The server sets the remaining fields.
+            lease_id: 0,
+            ttl: None,
+            create_revision: 0,
+            mod_revision: 0,
+            registered_at: None,
+            updated_at: None,
+        })
     }
 
-    /// Returns an id that the process has again after a restart, so that it replaces its own record.
+    /// Returns an id that is stable across restarts, so that a restarted process replaces its own record.
     fn default_id(&self, address: &str) -> Option<String> {
-        let port = self.ports.first()?;
-        let id = format!("{address}:{}", port.number);
+        let id = format!("{address}:{}", self.ports.first()?.number);
         // Some addresses aren't valid in an id, such as `::1`.
         crate::model::InstanceId::parse(&id).is_ok().then_some(id)
     }
 }
 
-/// Formats `host:port`, with brackets around an IPv6 address.
-pub(super) fn host_port(host: &str, port: i32) -> String {
-    if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
-}
-
-/// Returns the address of one of an instance's ports.
-pub(super) fn port_address(instance: &v1::Instance, port: &v1::Port) -> String {
-    let host = if port.address.is_empty() {
+/// Returns the host of a port, which defaults to the instance's address.
+pub(super) fn port_host<'a>(instance: &'a v1::Instance, port: &'a v1::Port) -> &'a str {
+    if port.address.is_empty() {
         &instance.address
     } else {
         &port.address
-    };
-    host_port(host, port.number)
+    }
+}
+
+pub(super) fn port_address(instance: &v1::Instance, port: &v1::Port) -> String {
+    host_port(port_host(instance, port), port.number)
+}
+
+pub(super) fn weight(instance: &v1::Instance) -> u32 {
+    instance.weight.unwrap_or(WEIGHT_DEFAULT)
 }
 
 /// Returns the address of an instance's first port, and how many more ports there are.
@@ -115,11 +130,11 @@ pub(super) fn endpoint(instance: &v1::Instance) -> String {
     match instance.ports.as_slice() {
         [] => instance.address.clone(),
         [port] => port_address(instance, port),
-        [port, more @ ..] => format!("{} +{}", port_address(instance, port), more.len()),
+        [port, others @ ..] => format!("{} +{}", port_address(instance, port), others.len()),
     }
 }
 
-/// Returns the status for a table. An unknown status, from a later version, counts as DOWN.
+/// Returns the status for a table. An unknown status, from a newer release, counts as DOWN.
 pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
     match instance.status() {
         v1::instance::Status::Unspecified => v1::instance::Status::Down.as_str_name(),
@@ -128,16 +143,16 @@ pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
 }
 
 /// Returns the TTL of an instance's lease, or `permanent`.
-pub(super) fn ttl_or_permanent(instance: &v1::Instance) -> String {
+fn ttl_or_permanent(instance: &v1::Instance) -> String {
     if instance.lease_id == 0 {
         "permanent".into()
     } else {
-        durations::or_dash(instance.ttl.as_ref())
+        durations::or_dash(instance.ttl)
     }
 }
 
 /// Formats a key as `namespace/service/id`.
-pub(super) fn key_text(key: &v1::InstanceKey) -> String {
+pub(super) fn format_key(key: &v1::InstanceKey) -> String {
     let namespace = if key.namespace.is_empty() {
         "default"
     } else {
@@ -146,101 +161,45 @@ pub(super) fn key_text(key: &v1::InstanceKey) -> String {
     format!("{namespace}/{}/{}", key.service, key.id)
 }
 
-fn dash(text: &str) -> String {
-    if text.is_empty() { "-".into() } else { text.into() }
+/// Formats a port as `[NAME=]NUMBER[/PROTO]`.
+fn format_port(port: &v1::Port) -> String {
+    let equals = if port.name.is_empty() { "" } else { "=" };
+    let slash = if port.protocol.is_empty() { "" } else { "/" };
+    format!("{}{equals}{}{slash}{}", port.name, port.number, port.protocol)
 }
 
-fn ports(instance: &v1::Instance) -> String {
-    let texts: Vec<String> = instance
-        .ports
-        .iter()
-        .map(|port| {
-            let name = if port.name.is_empty() {
-                String::new()
-            } else {
-                format!("{}=", port.name)
-            };
-            let protocol = if port.protocol.is_empty() {
-                String::new()
-            } else {
-                format!("/{}", port.protocol)
-            };
-            format!("{name}{}{protocol}", port.number)
-        })
-        .collect();
-    dash(&texts.join(","))
-}
-
-fn metadata(instance: &v1::Instance) -> String {
-    let texts: Vec<String> = instance
-        .metadata
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
-    dash(&texts.join(","))
+fn join(items: impl Iterator<Item = String>) -> String {
+    or_dash(&items.collect::<Vec<_>>().join(","))
 }
 
 /// Returns a table of instances, with their ages at the time `now`.
-pub(super) fn table<'a>(
-    instances: impl Iterator<Item = &'a v1::Instance>,
+pub(super) fn table(
+    instances: &[v1::Instance],
     with_namespace: bool,
     wide: bool,
     now: SystemTime,
-) -> Table {
-    let mut headings = Vec::new();
-    if with_namespace {
-        headings.push("NAMESPACE");
-    }
-    headings.extend(["SERVICE", "ID", "ENDPOINT", "STATUS", "WEIGHT", "ZONE", "TTL", "AGE"]);
-    if wide {
-        headings.extend([
-            "PORTS",
-            "REGION",
-            "VERSION",
-            "TAGS",
-            "METADATA",
-            "LEASE",
-            "INCARNATION",
-            "REVISION",
-            "UPDATED",
-        ]);
-    }
-    let mut table = Table::new(headings);
-    for instance in instances {
-        let key = instance.key.clone().unwrap_or_default();
-        let mut cells = Vec::new();
-        if with_namespace {
-            cells.push(key.namespace);
-        }
-        cells.extend([
-            key.service,
-            key.id,
-            endpoint(instance),
-            status_name(instance).into(),
-            instance
-                .weight
-                .unwrap_or(crate::model::limits::WEIGHT_DEFAULT)
-                .to_string(),
-            dash(&instance.zone),
-            ttl_or_permanent(instance),
-            durations::since(instance.registered_at.as_ref(), now),
-        ]);
-        if wide {
-            cells.extend([
-                ports(instance),
-                dash(&instance.region),
-                dash(&instance.version),
-                dash(&instance.tags.join(",")),
-                metadata(instance),
-                instance.lease_id.to_string(),
-                instance.incarnation.to_string(),
-                instance.mod_revision.to_string(),
-                durations::since(instance.updated_at.as_ref(), now),
-            ]);
-        }
-        table.row(cells);
-    }
-    table
+) -> Table<'_, v1::Instance> {
+    let key = |record: &v1::Instance| record.key.clone().unwrap_or_default();
+    let metadata = |record: &v1::Instance| join(record.metadata.iter().map(|(key, value)| format!("{key}={value}")));
+    Table::new(instances)
+        .column_if(with_namespace, "NAMESPACE", |record| key(record).namespace)
+        .column("SERVICE", |record| key(record).service)
+        .column("ID", |record| key(record).id)
+        .column("ENDPOINT", endpoint)
+        .column("STATUS", status_name)
+        .column("WEIGHT", weight)
+        .column("ZONE", |record| or_dash(&record.zone))
+        .column("TTL", ttl_or_permanent)
+        .column("AGE", |record| durations::since(record.registered_at, now))
+        .column_if(wide, "PORTS", |record| join(record.ports.iter().map(format_port)))
+        .column_if(wide, "REGION", |record| or_dash(&record.region))
+        .column_if(wide, "VERSION", |record| or_dash(&record.version))
+        .column_if(wide, "TAGS", |record| or_dash(&record.tags.join(",")))
+        .column_if(wide, "METADATA", metadata)
+        .column_if(wide, "LEASE", |record| record.lease_id)
+        .column_if(wide, "INCARNATION", |record| record.incarnation)
+        .column_if(wide, "REVISION", |record| record.mod_revision)
+        .column_if(wide, "UPDATED", |record| durations::since(record.updated_at, now))
 }
 
 #[cfg(test)]
@@ -279,14 +238,14 @@ mod tests {
         }
     }
 
-    fn at(seconds: u64) -> SystemTime {
+    fn unix_time(seconds: u64) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
     }
 
     #[test]
     fn wide_table_has_more_columns() {
         let instances = [instance()];
-        let lines = table(instances.iter(), false, false, at(190)).lines();
+        let lines = table(&instances, false, false, unix_time(190)).lines();
         assert_eq!(
             lines,
             [
@@ -294,7 +253,7 @@ mod tests {
                 "web      1   10.0.0.7:8080 +1  UP      100     -     15s  1m30s",
             ]
         );
-        let wide = table(instances.iter(), true, true, at(190)).lines();
+        let wide = table(&instances, true, true, unix_time(190)).lines();
         assert!(wide[0].starts_with("NAMESPACE  SERVICE") && wide[0].ends_with("UPDATED"));
         assert!(
             wide[1].contains("http=8080/tcp,9090") && wide[1].contains("a,b"),

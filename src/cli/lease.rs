@@ -2,322 +2,236 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use roster_client::{KeepAlive, KeepAliveEvent};
+use clap::Subcommand;
+use roster_api::{
+    time::{duration_from_proto, duration_to_proto, format_duration},
+    v1::{self, renew_result::Outcome},
+};
+use roster_client::{DEFAULT_TTL, KeepAlive, KeepAliveEvent};
 
 use super::{
     durations,
     failure::Failure,
-    instance::key_text,
-    interrupt::Interrupts,
-    select::{ReadArgs, note_age},
+    instance::format_key,
+    output::pipe_closed,
+    select::ReadArgs,
     session::Session,
+    signals::Signals,
     table::Table,
-    values::{lease_id, parse_duration},
+    values::{parse_duration, parse_lease_id},
 };
-use crate::wire::{
-    time::{duration_from_proto, duration_to_proto},
-    v1::{self, renew_result::Outcome},
-};
-
-/// The interval at which `keep-alive` checks whether its output still has a reader.
-const READER_CHECK: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand, Debug)]
 pub(super) enum LeaseCommand {
-    Grant(GrantArgs),
-    Renew(RenewArgs),
-    KeepAlive(KeepAliveArgs),
-    Revoke(RevokeArgs),
-    List(ListLeasesArgs),
-    Show(ShowArgs),
-}
-
-/// Grants a lease that several instances can share
-#[derive(Args, Debug)]
-#[command(after_help = "\
+    /// Grants a lease that several instances can share
+    #[command(after_help = "\
 Examples:
   roster lease grant --ttl 30s
   id=$(roster lease grant --ttl 30s -o json | jq -r .lease.leaseId)")]
-pub(super) struct GrantArgs {
-    /// Time after which the lease expires unless it is renewed, 1s to 24h
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "15s")]
-    ttl: Duration,
-    /// Id for the lease, 2^62 or greater, so that the grant can be repeated [default: the next free id]
-    #[arg(long, value_name = "LEASE", value_parser = lease_id)]
-    id: Option<i64>,
-}
-
-/// Renews leases once
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Examples:
-  roster lease renew 17 18")]
-pub(super) struct RenewArgs {
-    /// Ids of the leases
-    #[arg(value_name = "LEASE", value_parser = lease_id, required = true)]
-    ids: Vec<i64>,
-}
-
-/// Keeps a lease alive until Ctrl-C; it then expires after its TTL
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Examples:
-  roster lease keep-alive 17")]
-pub(super) struct KeepAliveArgs {
-    /// Id of the lease
-    #[arg(value_name = "LEASE", value_parser = lease_id)]
-    id: i64,
-}
-
-/// Revokes a lease and removes all its instances
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Examples:
-  roster lease revoke 17")]
-pub(super) struct RevokeArgs {
-    /// Id of the lease
-    #[arg(value_name = "LEASE", value_parser = lease_id)]
-    id: i64,
-}
-
-/// Lists leases
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Examples:
-  roster lease list")]
-pub(super) struct ListLeasesArgs {
-    #[command(flatten)]
-    read: ReadArgs,
-}
-
-/// Shows a lease and its instances
-#[derive(Args, Debug)]
-#[command(after_help = "\
-Examples:
-  roster lease show 17")]
-pub(super) struct ShowArgs {
-    /// Id of the lease
-    #[arg(value_name = "LEASE", value_parser = lease_id)]
-    id: i64,
-    #[command(flatten)]
-    read: ReadArgs,
+    Grant {
+        /// Time after which the lease expires unless it is renewed, 1s to 24h [default: 15s]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        ttl: Option<Duration>,
+        /// Id for the lease, 2^62 or greater, so that the grant can be retried [default: the next free id]
+        #[arg(long, value_name = "LEASE", value_parser = parse_lease_id)]
+        id: Option<i64>,
+    },
+    /// Renews leases once
+    #[command(after_help = "Examples:\n  roster lease renew 17 18")]
+    Renew {
+        /// Ids of the leases
+        #[arg(value_name = "LEASE", value_parser = parse_lease_id, required = true)]
+        ids: Vec<i64>,
+    },
+    /// Keeps a lease alive until Ctrl-C; it then expires after its TTL
+    #[command(after_help = "Examples:\n  roster lease keep-alive 17")]
+    KeepAlive {
+        /// Id of the lease
+        #[arg(value_name = "LEASE", value_parser = parse_lease_id)]
+        id: i64,
+    },
+    /// Revokes a lease and removes all its instances
+    #[command(after_help = "Examples:\n  roster lease revoke 17")]
+    Revoke {
+        /// Id of the lease
+        #[arg(value_name = "LEASE", value_parser = parse_lease_id)]
+        id: i64,
+    },
+    /// Lists leases
+    #[command(after_help = "Examples:\n  roster lease list")]
+    List {
+        #[command(flatten)]
+        read: ReadArgs,
+    },
+    /// Shows a lease and its instances
+    #[command(after_help = "Examples:\n  roster lease show 17")]
+    Show {
+        /// Id of the lease
+        #[arg(value_name = "LEASE", value_parser = parse_lease_id)]
+        id: i64,
+        #[command(flatten)]
+        read: ReadArgs,
+    },
 }
 
 impl LeaseCommand {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         match self {
-            Self::Grant(args) => args.run(session).await,
-            Self::Renew(args) => args.run(session).await,
-            Self::KeepAlive(args) => args.run(session).await,
-            Self::Revoke(args) => args.run(session).await,
-            Self::List(args) => args.run(session).await,
-            Self::Show(args) => args.run(session).await,
+            Self::Grant { ttl, id } => grant(session, id, ttl.unwrap_or(DEFAULT_TTL)).await,
+            Self::Renew { ids } => renew(session, ids).await,
+            Self::KeepAlive { id } => keep_alive(session, id).await,
+            Self::Revoke { id } => revoke(session, id).await,
+            Self::List { read } => list(session, &read).await,
+            Self::Show { id, read } => show(session, id, &read).await,
         }
     }
 }
 
-impl GrantArgs {
-    async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let request = v1::GrantLeaseRequest {
-            lease_id: self.id.unwrap_or_default(),
-            ttl: Some(duration_to_proto(self.ttl)),
-            ..Default::default()
-        };
-        let response = session.client.grant_lease(request).await?;
-        if session.output.is_json() {
-            return session.output.message("GrantLeaseResponse", &response);
-        }
-        let lease = response.lease.unwrap_or_default();
-        let ttl = durations::or_dash(lease.ttl.as_ref());
-        session
-            .output
-            .line(&format!("granted lease {} (ttl {ttl})", lease.lease_id))?;
-        session.output.note(&format!(
-            "the lease expires in {ttl} unless it is renewed, for example with `roster lease keep-alive {}`",
-            lease.lease_id
-        ));
-        Ok(())
+async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<(), Failure> {
+    let request = v1::GrantLeaseRequest {
+        lease_id: id.unwrap_or_default(),
+        ttl: Some(duration_to_proto(ttl)),
+        ..Default::default()
+    };
+    let response = session.client.grant_lease(request).await?;
+    if session.output.is_json() {
+        return session.output.message("GrantLeaseResponse", &response);
     }
+    let lease = response.lease.unwrap_or_default();
+    let (id, ttl) = (lease.lease_id, durations::or_dash(lease.ttl));
+    session.output.line(&format!("granted lease {id} (ttl {ttl})"))?;
+    session.output.note(&format!(
+        "the lease expires in {ttl} unless it is renewed, for example with `roster lease keep-alive {id}`"
+    ));
+    Ok(())
 }
 
-/// Returns a table with the result of a renewal for each lease.
-fn renewals(response: &v1::RenewResponse) -> Table {
-    let mut table = Table::new(["LEASE", "OUTCOME", "TTL", "INSTANCES"]);
-    for result in &response.results {
-        table.row([
-            result.lease_id.to_string(),
-            result.outcome().as_str_name().to_owned(),
-            durations::or_dash(result.ttl.as_ref()),
-            result.instances.to_string(),
-        ]);
+async fn renew(session: &mut Session, ids: Vec<i64>) -> Result<(), Failure> {
+    let response = session.client.renew(ids).await?;
+    if session.output.is_json() {
+        session.output.message("RenewResponse", &response)?;
+    } else {
+        session.output.lines(renewal_table(&response).lines())?;
     }
-    table
+    check_renewed(&response)
+}
+
+fn renewal_table(response: &v1::RenewResponse) -> Table<'_, v1::RenewResult> {
+    Table::new(&response.results)
+        .column("LEASE", |result| result.lease_id)
+        .column("OUTCOME", |result| result.outcome().as_str_name())
+        .column("TTL", |result| durations::or_dash(result.ttl))
+        .column("INSTANCES", |result| result.instances)
 }
 
 /// Returns an error if a lease was not renewed.
-fn all_renewed(response: &v1::RenewResponse) -> Result<(), Failure> {
-    let of = |outcome: Outcome| -> Vec<String> {
+fn check_renewed(response: &v1::RenewResponse) -> Result<(), Failure> {
+    let ids_with = |outcome| {
         let results = response.results.iter().filter(|result| result.outcome() == outcome);
-        results.map(|result| result.lease_id.to_string()).collect()
+        let ids: Vec<String> = results.map(|result| result.lease_id.to_string()).collect();
+        (!ids.is_empty()).then(|| ids.join(", "))
     };
-    let missing = of(Outcome::NotFound);
-    if !missing.is_empty() {
-        return Err(Failure::Failed(format!(
-            "lease {} not found: it may have expired or been revoked; register again",
-            missing.join(", ")
-        )));
+    if let Some(ids) = ids_with(Outcome::NotFound) {
+        let message = format!("lease {ids} not found: it may have expired or been revoked; register again");
+        return Err(Failure::Failed(message));
     }
-    let unconfirmed = of(Outcome::Unconfirmed);
-    if !unconfirmed.is_empty() {
-        return Err(Failure::Unknown(format!(
-            "renewal of lease {} not confirmed: the lease may have been renewed; try again",
-            unconfirmed.join(", ")
-        )));
+    if let Some(ids) = ids_with(Outcome::Unconfirmed) {
+        let message = format!("renewal of lease {ids} not confirmed: the lease may have been renewed; try again");
+        return Err(Failure::OutcomeUnknown(message));
     }
     Ok(())
 }
 
-impl RenewArgs {
-    async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let response = session.client.renew(self.ids).await?;
-        if session.output.is_json() {
-            session.output.message("RenewResponse", &response)?;
-        } else {
-            session.output.table(&renewals(&response))?;
-        }
-        all_renewed(&response)
-    }
-}
-
-impl KeepAliveArgs {
-    async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let mut interrupts = Interrupts::listen()?;
-        // Renew once first, so that a missing lease or an unavailable cluster is reported immediately.
-        let first = session.client.renew(vec![self.id]).await?;
-        all_renewed(&first)?;
-        let ttl = first
-            .results
-            .first()
-            .and_then(|result| result.ttl)
-            .and_then(duration_from_proto);
-        let Some(ttl) = ttl else {
-            return Err(Failure::Failed("incomplete response: the lease has no TTL".into()));
+async fn keep_alive(session: &mut Session, id: i64) -> Result<(), Failure> {
+    let Session { client, output, .. } = session;
+    let mut interrupts = Signals::interrupts()?;
+    // Renew once first, so that a missing lease or an unavailable cluster is reported immediately.
+    let response = client.renew(vec![id]).await?;
+    check_renewed(&response)?;
+    let ttl = response.results.first().and_then(|result| result.ttl);
+    let Some(ttl) = ttl.and_then(duration_from_proto) else {
+        return Err(Failure::Failed("incomplete response: the lease has no TTL".into()));
+    };
+    let mut events = KeepAlive::start(client.clone(), id, ttl);
+    let ttl = format_duration(ttl);
+    output.note(&format!("keeping lease {id} alive (ttl {ttl}); press Ctrl-C to stop"));
+    let mut is_failing_over = false;
+    loop {
+        let event = tokio::select! {
+            _ = interrupts.next() => return Ok(()),
+            failure = pipe_closed() => return Err(failure),
+            event = events.next() => event.unwrap_or(KeepAliveEvent::Gone),
         };
-        session.output.note(&format!(
-            "keeping lease {} alive (ttl {}); press Ctrl-C to stop",
-            self.id,
-            durations::exact(ttl)
-        ));
-        let mut lease = KeepAlive::start(session.client.clone(), self.id, ttl);
-        let mut interrupted = false;
-        let mut reader_check = tokio::time::interval(READER_CHECK);
-        loop {
-            let event = tokio::select! {
-                () = interrupts.next() => return Ok(()),
-                _ = reader_check.tick() => {
-                    session.output.check_reader()?;
-                    continue;
+        match event {
+            KeepAliveEvent::Renewed { response, .. } => {
+                is_failing_over = false;
+                if output.is_json() {
+                    output.message("RenewResponse", &response)?;
+                } else {
+                    let instances = response.results.first().map_or(0, |result| result.instances);
+                    output.line(&format!("renewed lease {id} (instances {instances})"))?;
                 }
-                event = lease.next() => event,
-            };
-            match event {
-                Some(KeepAliveEvent::Renewed { response, .. }) => {
-                    interrupted = false;
-                    if session.output.is_json() {
-                        session.output.message("RenewResponse", &response)?;
-                    } else {
-                        let instances = response.results.first().map_or(0, |result| result.instances);
-                        session
-                            .output
-                            .line(&format!("renewed lease {} (instances {instances})", self.id))?;
-                    }
-                    session.output.flush()?;
-                }
-                Some(KeepAliveEvent::NodeFailed(error)) => {
-                    if !std::mem::replace(&mut interrupted, true) {
-                        session.output.recoverable_error("trying another node", &error);
-                    }
-                }
-                Some(KeepAliveEvent::Overdue) => {
-                    session
-                        .output
-                        .note("no renewal was confirmed in time, so the lease may have ended; trying again");
-                }
-                Some(KeepAliveEvent::Refused(error)) => return Err(error.into()),
-                Some(KeepAliveEvent::Gone) | None => {
-                    return Err(Failure::Failed(format!(
-                        "lease {} has ended: it expired or was revoked",
-                        self.id
-                    )));
+                output.flush()?;
+            }
+            KeepAliveEvent::NodeFailed(error) => {
+                if !std::mem::replace(&mut is_failing_over, true) {
+                    output.recoverable_error("trying another node", &error);
                 }
             }
+            KeepAliveEvent::Overdue => output.note("the lease was not renewed in time and may have expired; retrying"),
+            KeepAliveEvent::Rejected(error) => return Err(error.into()),
+            KeepAliveEvent::Gone => return Err(Failure::Failed(format!("lease {id} expired or was revoked"))),
         }
     }
 }
 
-impl RevokeArgs {
-    async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let response = session.client.revoke_lease(self.id).await?;
-        if session.output.is_json() {
-            return session.output.message("RevokeLeaseResponse", &response);
-        }
-        session.output.line(&if response.existed {
-            format!("revoked lease {} (instances removed: {})", self.id, response.removed)
-        } else {
-            format!("lease {} did not exist", self.id)
-        })
+async fn revoke(session: &mut Session, id: i64) -> Result<(), Failure> {
+    let response = session.client.revoke_lease(id).await?;
+    if session.output.is_json() {
+        return session.output.message("RevokeLeaseResponse", &response);
     }
+    session.output.line(&if response.existed {
+        format!("revoked lease {id} (instances removed: {})", response.removed)
+    } else {
+        format!("lease {id} did not exist")
+    })
 }
 
-fn leases<'a>(leases: impl Iterator<Item = &'a v1::Lease>) -> Table {
-    let mut table = Table::new(["LEASE", "TTL", "REMAINING", "INSTANCES", "KIND"]);
-    for lease in leases {
-        table.row([
-            lease.lease_id.to_string(),
-            durations::or_dash(lease.ttl.as_ref()),
-            durations::or_dash(lease.remaining.as_ref()),
-            lease.instances.to_string(),
-            if lease.own { "own" } else { "shared" }.to_owned(),
-        ]);
+async fn list(session: &mut Session, read: &ReadArgs) -> Result<(), Failure> {
+    let request = v1::ListLeasesRequest {
+        read: Some(read.options()?),
+        ..Default::default()
+    };
+    let response = session.client.list_all_leases(request).await?;
+    if session.output.is_json() {
+        return session.output.message("ListLeasesResponse", &response);
     }
-    table
+    let lines = lease_table(&response.leases).lines();
+    session.output.read_result(lines, response.header)
 }
 
-impl ListLeasesArgs {
-    async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let request = v1::ListLeasesRequest {
-            read: Some(self.read.options()?),
-            ..Default::default()
-        };
-        let response = session.client.list_all_leases(request).await?;
-        if session.output.is_json() {
-            return session.output.message("ListLeasesResponse", &response);
-        }
-        session.output.table(&leases(response.leases.iter()))?;
-        note_age(&mut session.output, response.header.as_ref());
-        Ok(())
+async fn show(session: &mut Session, lease_id: i64, read: &ReadArgs) -> Result<(), Failure> {
+    let request = v1::GetLeaseRequest {
+        lease_id,
+        read: Some(read.options()?),
+        ..Default::default()
+    };
+    let response = session.client.lease_with_all_keys(request).await?;
+    if session.output.is_json() {
+        return session.output.message("GetLeaseResponse", &response);
     }
+    let mut lines = lease_table(response.lease.as_slice()).lines();
+    lines.extend(response.instances.iter().map(|key| format!("  {}", format_key(key))));
+    session.output.read_result(lines, response.header)
 }
 
-impl ShowArgs {
-    async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let request = v1::GetLeaseRequest {
-            lease_id: self.id,
-            read: Some(self.read.options()?),
-            ..Default::default()
-        };
-        let response = session.client.whole_lease(request).await?;
-        if session.output.is_json() {
-            return session.output.message("GetLeaseResponse", &response);
-        }
-        session.output.table(&leases(response.lease.iter()))?;
-        for key in &response.instances {
-            session.output.line(&format!("  {}", key_text(key)))?;
-        }
-        note_age(&mut session.output, response.header.as_ref());
-        Ok(())
-    }
+fn lease_table(leases: &[v1::Lease]) -> Table<'_, v1::Lease> {
+    Table::new(leases)
+        .column("LEASE", |lease| lease.lease_id)
+        .column("TTL", |lease| durations::or_dash(lease.ttl))
+        .column("REMAINING", |lease| durations::or_dash(lease.remaining))
+        .column("INSTANCES", |lease| lease.instances)
+        .column("KIND", |lease| if lease.own { "own" } else { "shared" })
 }
 
 #[cfg(test)]
@@ -343,7 +257,7 @@ mod tests {
     #[test]
     fn exit_code_reflects_worst_renewal() {
         use Outcome::{NotFound, Renewed, Unconfirmed};
-        let code = |outcomes: &[Outcome]| all_renewed(&response(outcomes)).map_err(|failure| failure.exit_code());
+        let code = |outcomes: &[Outcome]| check_renewed(&response(outcomes)).map_err(|failure| failure.exit_code());
         assert_eq!(code(&[Renewed, Renewed]), Ok(()));
         assert_eq!(code(&[Renewed, NotFound]), Err(1));
         assert_eq!(code(&[Renewed, Unconfirmed]), Err(4));
@@ -352,7 +266,7 @@ mod tests {
     #[test]
     fn renewal_table_has_one_line_per_lease() {
         assert_eq!(
-            renewals(&response(&[Outcome::Renewed, Outcome::NotFound])).lines(),
+            renewal_table(&response(&[Outcome::Renewed, Outcome::NotFound])).lines(),
             [
                 "LEASE  OUTCOME    TTL  INSTANCES",
                 "1      RENEWED    15s  1",

@@ -3,19 +3,13 @@
 use std::time::SystemTime;
 
 use clap::Args;
+use roster_api::v1;
 
-use super::{
-    failure::Failure,
-    instance,
-    select::{SelectArgs, note_age},
-    session::Session,
-};
-use crate::wire::v1;
+use super::{failure::Failure, instance, select::SelectArgs, session::Session};
 
 /// Lists instances
 ///
-/// The list shows the state at one revision, however long it is. A service without instances is an empty list, not an
-/// error.
+/// All pages are read at one revision. A service without instances yields an empty list, not an error.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -41,17 +35,20 @@ impl ListArgs {
             ..Default::default()
         };
         let response = session.client.list_all(request).await?;
+        if let Some(cluster_id) = self.select.after.and_then(|after| after.cluster_id)
+            && let Some(header) = &response.header
+            && !header.cluster_id.eq_ignore_ascii_case(&cluster_id)
+        {
+            return Err(Failure::Failed(format!(
+                "invalid position: --after refers to cluster {cluster_id}, but this is cluster {}",
+                header.cluster_id
+            )));
+        }
         if session.output.is_json() {
             return session.output.message("ListResponse", &response);
         }
-        let table = instance::table(
-            response.instances.iter(),
-            self.select.all_namespaces,
-            session.output.is_wide(),
-            SystemTime::now(),
-        );
-        session.output.table(&table)?;
-        note_age(&mut session.output, response.header.as_ref());
-        Ok(())
+        let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
+        let table = instance::table(&response.instances, with_namespace, wide, SystemTime::now());
+        session.output.read_result(table.lines(), response.header)
     }
 }

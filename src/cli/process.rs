@@ -6,78 +6,38 @@
 //! If this process is killed with SIGKILL, the child continues to run, but its lease is no longer renewed. Its instance
 //! then expires within one TTL.
 
-use std::{ffi::OsString, io, os::unix::process::ExitStatusExt as _, process::ExitStatus};
-
-use rustix::process::{Pid, Signal as KillSignal, kill_process};
-use tokio::{
-    process::{Child, Command},
-    signal::unix::{Signal, SignalKind, signal},
+use std::{
+    ffi::OsString,
+    io,
+    os::unix::process::ExitStatusExt as _,
+    process::{ExitCode, ExitStatus},
 };
 
-use super::{failure::Failure, session::Exit};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+
+use super::{failure::Failure, signals::Signals};
 
 /// The exit code of a shell if a program doesn't exist.
 const NOT_FOUND: u8 = 127;
 /// The exit code of a shell if a program can't be executed.
 const NOT_EXECUTABLE: u8 = 126;
-/// The number that shells add to a signal's number for the exit code of a program that was ended by it.
+/// Shells report a process that was killed by signal N with exit code 128 + N.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// Receives the signals that are forwarded to the child.
-pub(super) struct ForwardedSignals {
-    int: Signal,
-    term: Signal,
-    hup: Signal,
-    quit: Signal,
-    usr1: Signal,
-    usr2: Signal,
-}
+/// The signals that are forwarded to the child.
+pub(super) const FORWARDED_SIGNALS: &[Signal] = &[
+    Signal::INT,
+    Signal::TERM,
+    Signal::HUP,
+    Signal::QUIT,
+    Signal::USR1,
+    Signal::USR2,
+];
 
-impl ForwardedSignals {
-    /// Starts to receive the signals, which then no longer end this process.
-    pub(super) fn listen() -> Result<Self, Failure> {
-        let listen =
-            |kind| signal(kind).map_err(|error| Failure::Failed(format!("cannot listen for signals: {error}")));
-        Ok(Self {
-            int: listen(SignalKind::interrupt())?,
-            term: listen(SignalKind::terminate())?,
-            hup: listen(SignalKind::hangup())?,
-            quit: listen(SignalKind::quit())?,
-            usr1: listen(SignalKind::user_defined1())?,
-            usr2: listen(SignalKind::user_defined2())?,
-        })
-    }
-
-    /// Waits for the next signal.
-    pub(super) async fn next(&mut self) -> KillSignal {
-        tokio::select! {
-            _ = self.int.recv() => KillSignal::INT,
-            _ = self.term.recv() => KillSignal::TERM,
-            _ = self.hup.recv() => KillSignal::HUP,
-            _ = self.quit.recv() => KillSignal::QUIT,
-            _ = self.usr1.recv() => KillSignal::USR1,
-            _ = self.usr2.recv() => KillSignal::USR2,
-        }
-    }
-
-    /// Waits for the next signal that asks the process to exit.
-    pub(super) async fn next_terminating(&mut self) -> KillSignal {
-        loop {
-            let signal = self.next().await;
-            if ![KillSignal::USR1, KillSignal::USR2].contains(&signal) {
-                return signal;
-            }
-        }
-    }
-}
-
-/// Starts the command. The first word is the program.
-pub(super) fn start(words: &[OsString]) -> Result<Child, Failure> {
-    let Some((program, arguments)) = words.split_first() else {
-        return Err(Failure::Usage(
-            "missing command: use `roster run SERVICE -- COMMAND`".into(),
-        ));
-    };
+/// Starts the command. The first element is the program.
+pub(super) fn spawn(argv: &[OsString]) -> Result<Child, Failure> {
+    let (program, arguments) = argv.split_first().expect("clap requires a command");
     Command::new(program).args(arguments).spawn().map_err(|error| {
         let code = if error.kind() == io::ErrorKind::NotFound {
             NOT_FOUND
@@ -89,22 +49,22 @@ pub(super) fn start(words: &[OsString]) -> Result<Child, Failure> {
 }
 
 /// Waits until the child exits, and forwards signals to it until then.
-pub(super) async fn supervise(child: &mut Child, signals: &mut ForwardedSignals) -> Result<ExitStatus, Failure> {
+pub(super) async fn supervise(child: &mut Child, signals: &mut Signals) -> Result<ExitStatus, Failure> {
     loop {
         let signal = tokio::select! {
-            ended = child.wait() => {
-                return ended.map_err(|error| Failure::Failed(format!("cannot wait for the command: {error}")));
+            result = child.wait() => {
+                return result.map_err(|error| Failure::Failed(format!("cannot wait for the command: {error}")));
             }
             signal = signals.next() => signal,
         };
-        let by_terminal = [KillSignal::INT, KillSignal::QUIT].contains(&signal) && in_foreground();
-        if !by_terminal {
+        let is_from_terminal = [Signal::INT, Signal::QUIT].contains(&signal) && in_foreground();
+        if !is_from_terminal {
             forward(child, signal);
         }
     }
 }
 
-fn forward(child: &Child, signal: KillSignal) {
+fn forward(child: &Child, signal: Signal) {
     // If there is no id, the child has already exited.
     let id = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(id) = id
@@ -133,39 +93,31 @@ fn is_foreground(stat: &str) -> bool {
 }
 
 /// Returns our exit code for the exit status of the child.
-pub(super) fn exit_for_status(status: ExitStatus) -> Exit {
+pub(super) fn exit_for_status(status: ExitStatus) -> ExitCode {
     let code = status
         .code()
         .or_else(|| status.signal().map(|signal| SIGNAL_EXIT_BASE + signal))
         .unwrap_or(1);
-    Exit(u8::try_from(code).unwrap_or(u8::MAX))
+    ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX))
 }
 
 /// Returns our exit code after a signal that arrived before the child was started.
-pub(super) fn exit_for_signal(signal: KillSignal) -> Exit {
-    Exit(u8::try_from(SIGNAL_EXIT_BASE + signal.as_raw()).unwrap_or(u8::MAX))
+pub(super) fn exit_for_signal(signal: Signal) -> ExitCode {
+    ExitCode::from(u8::try_from(SIGNAL_EXIT_BASE + signal.as_raw()).unwrap_or(u8::MAX))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn words(words: &[&str]) -> Vec<OsString> {
-        words.iter().map(OsString::from).collect()
+    fn argv(argv: &[&str]) -> Vec<OsString> {
+        argv.iter().map(OsString::from).collect()
     }
 
-    #[test]
-    fn missing_command_exits_like_in_a_shell() {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .expect("a runtime");
-        runtime.block_on(async {
-            let missing = start(&words(&["/no/such/program"])).map(|_| ());
-            assert_eq!(missing.map_err(|failure| failure.exit_code()), Err(127));
-            let folder = start(&words(&["/"])).map(|_| ());
-            assert_eq!(folder.map_err(|failure| failure.exit_code()), Err(126));
-        });
+    #[tokio::test]
+    async fn missing_command_exits_like_in_a_shell() {
+        assert_eq!(spawn(&argv(&["/no/such/program"])).unwrap_err().exit_code(), 127);
+        assert_eq!(spawn(&argv(&["/"])).unwrap_err().exit_code(), 126);
     }
 
     #[tokio::test]
@@ -176,10 +128,10 @@ mod tests {
             ("kill -TERM $$", 143),
             ("kill -9 $$", 137),
         ] {
-            let mut child = start(&words(&["sh", "-c", script])).expect("started");
-            let mut signals = ForwardedSignals::listen().expect("listening");
-            let status = supervise(&mut child, &mut signals).await.expect("ended");
-            assert_eq!(exit_for_status(status), Exit(code), "{script}");
+            let mut child = spawn(&argv(&["sh", "-c", script])).unwrap();
+            let mut signals = Signals::listen(FORWARDED_SIGNALS).unwrap();
+            let status = supervise(&mut child, &mut signals).await.unwrap();
+            assert_eq!(exit_for_status(status), ExitCode::from(code), "{script}");
         }
     }
 

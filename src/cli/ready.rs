@@ -2,33 +2,29 @@
 
 use std::time::Duration;
 
+use roster_api::v1;
 use tokio::{net::TcpStream, time::timeout};
 
-use crate::wire::v1;
+use super::instance::port_host;
 
 /// The interval between attempts to connect.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The time limit for one attempt to connect.
+/// The timeout of one attempt to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the host and number of the first port that can accept connections. UDP ports can't.
+/// Returns the host and number of the first port that isn't UDP.
 pub(super) fn tcp_port(instance: &v1::Instance) -> Option<(String, u16)> {
     let port = instance
         .ports
         .iter()
         .find(|port| !port.protocol.eq_ignore_ascii_case("udp"))?;
-    let host = if port.address.is_empty() {
-        &instance.address
-    } else {
-        &port.address
-    };
-    u16::try_from(port.number).ok().map(|number| (host.clone(), number))
+    Some((port_host(instance, port).into(), port.number.try_into().ok()?))
 }
 
 /// Returns whether the port accepts connections.
 pub(super) async fn accepts_connections(tcp_port: &(String, u16)) -> bool {
-    let connecting = TcpStream::connect((tcp_port.0.as_str(), tcp_port.1));
-    matches!(timeout(CONNECT_TIMEOUT, connecting).await, Ok(Ok(_)))
+    let connect = TcpStream::connect((tcp_port.0.as_str(), tcp_port.1));
+    matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))
 }
 
 /// Waits until the port accepts connections.

@@ -1,17 +1,14 @@
 //! `roster resolve`: prints the addresses of a service, for scripts.
 
 use clap::Args;
-use rand::Rng;
+use rand::{Rng, seq::IndexedRandom as _};
+use roster_api::v1;
 
 use super::{
     failure::Failure,
-    instance::port_address,
-    select::{ReadArgs, note_age},
+    instance::{port_address, weight},
+    select::{ReadArgs, serving_selector},
     session::Session,
-};
-use crate::{
-    model::limits::WEIGHT_DEFAULT,
-    wire::v1::{self, selector::Scope},
 };
 
 /// Prints the addresses of a service, one host:port per line
@@ -40,14 +37,7 @@ pub(super) struct ResolveArgs {
 impl ResolveArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let request = v1::ListRequest {
-            selector: Some(v1::Selector {
-                namespace: session.namespace(),
-                serving: true,
-                scope: Some(Scope::Services(v1::Services {
-                    names: vec![self.service.clone()],
-                })),
-                ..Default::default()
-            }),
+            selector: Some(serving_selector(session, &self.service)),
             read: Some(self.read.options()?),
             ..Default::default()
         };
@@ -64,19 +54,13 @@ impl ResolveArgs {
             )));
         }
         if self.one {
-            let chosen = choose_by_weight(&response.instances, &mut rand::rng());
-            response.instances = vec![response.instances.swap_remove(chosen)];
+            response.instances = vec![choose_by_weight(&response.instances, &mut rand::rng()).clone()];
         }
         if session.output.is_json() {
             return session.output.message("ListResponse", &response);
         }
-        for instance in &response.instances {
-            if let Some(line) = address_of(instance) {
-                session.output.line(&line)?;
-            }
-        }
-        note_age(&mut session.output, response.header.as_ref());
-        Ok(())
+        let lines = response.instances.iter().filter_map(address_of).collect();
+        session.output.read_result(lines, response.header)
     }
 
     /// Returns the address of the requested port, or `None` if the instance doesn't have it.
@@ -87,27 +71,16 @@ impl ResolveArgs {
         };
         match port {
             Some(port) => Some(port_address(instance, port)),
-            // The address of an instance without ports is enough to reach it.
+            // An instance without ports resolves to its bare address.
             None => (self.port.is_none() && !instance.address.is_empty()).then(|| instance.address.clone()),
         }
     }
 }
 
-/// Returns the index of a random instance, chosen with a probability proportional to its weight.
-fn choose_by_weight(instances: &[v1::Instance], random: &mut impl Rng) -> usize {
-    let weight = |instance: &v1::Instance| u64::from(instance.weight.unwrap_or(WEIGHT_DEFAULT));
-    let total: u64 = instances.iter().map(weight).sum();
-    if total == 0 {
-        return 0;
-    }
-    let mut drawn = random.random_range(0..total);
-    for (position, instance) in instances.iter().enumerate() {
-        match drawn.checked_sub(weight(instance)) {
-            Some(rest) => drawn = rest,
-            None => return position,
-        }
-    }
-    0
+/// Chooses an instance with a probability proportional to its weight. `instances` must not be empty.
+fn choose_by_weight<'a>(instances: &'a [v1::Instance], rng: &mut impl Rng) -> &'a v1::Instance {
+    let choice = instances.choose_weighted(rng, |instance| u64::from(weight(instance)));
+    choice.unwrap_or(&instances[0])
 }
 
 #[cfg(test)]
@@ -165,23 +138,24 @@ mod tests {
 
     #[test]
     fn instance_without_ports_resolves_to_address() {
-        let bare = v1::Instance {
+        let portless = v1::Instance {
             ports: Vec::new(),
             ..instance("db.example.com", 1)
         };
-        assert_eq!(args(None).address_of(&bare).as_deref(), Some("db.example.com"));
-        assert_eq!(args(Some("http")).address_of(&bare), None);
+        assert_eq!(args(None).address_of(&portless).as_deref(), Some("db.example.com"));
+        assert_eq!(args(Some("http")).address_of(&portless), None);
     }
 
     #[test]
     fn choice_is_proportional_to_weight() {
         let instances = [instance("a", 1), instance("b", 0), instance("c", 3)];
-        let mut random = StdRng::seed_from_u64(7);
-        let mut seen = [0_u32; 3];
+        let mut rng = StdRng::seed_from_u64(7);
+        let mut counts = [0_u32; 3];
         for _ in 0..4_000 {
-            seen[choose_by_weight(&instances, &mut random)] += 1;
+            let choice = choose_by_weight(&instances, &mut rng);
+            counts[instances.iter().position(|instance| instance == choice).unwrap()] += 1;
         }
-        assert_eq!(seen[1], 0);
-        assert!((900..1_100).contains(&seen[0]), "{seen:?}");
+        assert_eq!(counts[1], 0);
+        assert!((900..1_100).contains(&counts[0]), "{counts:?}");
     }
 }

@@ -1,42 +1,40 @@
-//! `roster run`: runs a command and keeps it registered meanwhile.
+//! `roster run`: runs a command and keeps it registered until it exits.
 //!
-//! Two things happen concurrently, and neither waits for the other: the command is started, receives signals and exits,
-//! while its instance is registered and changes from STARTING to UP. When the command exits, the instance is
-//! deregistered.
+//! The child process and its registration run concurrently, so an unavailable cluster never delays the child.
 
-use std::{convert::Infallible, ffi::OsString, sync::Arc, time::Duration};
+use std::{convert::Infallible, ffi::OsString, process::ExitCode, time::Duration};
 
 use clap::Args;
-use roster_client::{Error, Registration, RegistrationState};
+use futures_util::future::OptionFuture;
+use roster_api::{
+    time::format_duration,
+    v1::{self, instance::Status},
+};
+use roster_client::{DEFAULT_TTL, Registration, RegistrationState};
 
 use super::{
-    address::local_address,
-    durations,
     failure::Failure,
-    instance::{InstanceArgs, key_text},
-    process::{self, ForwardedSignals},
+    instance::{InstanceArgs, format_key},
+    process::{self, FORWARDED_SIGNALS},
     ready,
     register::{RegistrationReporter, ensure_id},
-    session::{Exit, Session},
-    values::instance_key,
+    session::Session,
+    signals::Signals,
 };
-use crate::wire::v1::{self, instance::Status};
 
 /// The interval between attempts to determine the local address while the endpoints' names don't resolve.
-const ADDRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The time limit for deregistering after the command has exited. Its supervisor is waiting.
-const DEREGISTER_MAX: Duration = Duration::from_secs(5);
-/// The default TTL, for messages.
-const TTL_DEFAULT: Duration = Duration::from_secs(15);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for deregistering after the command has exited. It is short because it delays a restart.
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a command and keeps it registered while it runs
 ///
 /// The instance is STARTING until its first port accepts connections, then UP, and is deregistered when the command
 /// exits. The signals INT, TERM, HUP, QUIT, USR1 and USR2 are forwarded to the command. The exit code is that of the
-/// command, or 128 + N if signal N ended it.
+/// command, or 128 + N if signal N killed it.
 ///
-/// If the cluster is unavailable, the command starts nevertheless, and the instance is registered later. It is also
-/// registered again if its lease is lost. If roster itself is killed with signal 9, the instance remains until its
+/// If the cluster is unavailable, the command starts anyway, and the instance is registered later. It is also
+/// registered again if its lease is lost. If roster itself is killed with SIGKILL, the instance remains until its
 /// lease expires.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -59,193 +57,136 @@ pub(super) struct RunArgs {
 }
 
 impl RunArgs {
-    pub(super) async fn run(self, session: &mut Session) -> Result<Exit, Failure> {
-        let mut signals = ForwardedSignals::listen()?;
-        let mut presence = self.presence(session)?;
-        if self.require {
-            let registered = tokio::select! {
-                registered = presence.require(session) => registered,
-                signal = signals.next_terminating() => {
-                    presence.deregister(session, &mut signals).await;
-                    return Ok(process::exit_for_signal(signal));
-                }
-            };
-            registered?;
-        }
-        presence.warn_if_port_is_open(session).await;
-        let mut child = match process::start(&self.command) {
-            Ok(child) => child,
-            Err(failure) => {
-                presence.deregister(session, &mut signals).await;
-                return Err(failure);
-            }
-        };
-        let ended = tokio::select! {
-            ended = process::supervise(&mut child, &mut signals) => ended,
-            never = presence.keep_registered(session) => match never {},
-        };
-        presence.deregister(session, &mut signals).await;
-        ended.map(process::exit_for_status)
-    }
-
-    fn presence(&self, session: &Session) -> Result<Presence, Failure> {
-        let args = &self.instance;
-        Ok(Presence {
-            key: instance_key(session.namespace.as_deref(), &args.service, args.id.as_deref())?,
-            args: args.clone(),
-            wait: !self.no_wait,
-            tcp_port: None,
-            up: false,
+    pub(super) async fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
+        let mut signals = Signals::listen(FORWARDED_SIGNALS)?;
+        // Report an invalid key before the command starts.
+        self.instance.key(session)?;
+        let mut registrar = Registrar {
+            args: &self,
+            session,
+            pending_port: None,
             registration: None,
-            reporter: RegistrationReporter::default(),
-        })
+        };
+        if self.require {
+            tokio::select! {
+                result = registrar.register() => result?,
+                signal = signals.next_terminating() => return Ok(process::exit_for_signal(signal)),
+            }
+        } else if self.instance.address.is_some() {
+            // Determine the port for the warning below. Without `--address`, a DNS lookup could delay the command.
+            registrar.prepare_record().await?;
+        }
+        registrar.warn_if_port_is_open().await;
+        let result = match process::spawn(&self.command) {
+            Ok(mut child) => tokio::select! {
+                result = process::supervise(&mut child, &mut signals) => result,
+                never = registrar.keep_registered() => match never {},
+            },
+            Err(failure) => Err(failure),
+        };
+        tokio::select! {
+            () = registrar.deregister() => {}
+            // After another signal, exit immediately and let the lease expire.
+            _ = signals.next_terminating() => {}
+        }
+        result.map(process::exit_for_status)
     }
 }
 
-/// The registration of the command.
-struct Presence {
-    args: InstanceArgs,
-    key: v1::InstanceKey,
-    /// True if the status becomes UP only when the first port accepts connections.
-    wait: bool,
-    /// The host and number of that port.
-    tcp_port: Option<(String, u16)>,
-    /// True once the port accepts connections, or if there is none to wait for.
-    up: bool,
+/// Keeps the instance of the child process registered.
+struct Registrar<'a> {
+    args: &'a RunArgs,
+    session: &'a mut Session,
+    /// The host and port that must accept connections before the status becomes UP.
+    pending_port: Option<(String, u16)>,
     registration: Option<Registration>,
-    reporter: RegistrationReporter,
 }
 
-impl Presence {
-    /// Determines the address and returns the initial record.
-    async fn record(&mut self, session: &Session) -> Result<v1::Instance, String> {
-        let address = match &self.args.address {
-            Some(address) => address.clone(),
-            None => local_address(session.client.endpoints()).await?.to_string(),
-        };
-        let mut instance = self.args.instance(self.key.clone(), &address);
+impl Registrar<'_> {
+    /// Returns the initial record, and sets `pending_port`.
+    async fn prepare_record(&mut self) -> Result<v1::Instance, Failure> {
+        let mut instance = self.args.instance.record(self.session).await?;
         ensure_id(&mut instance);
-        // Keep a generated id for all attempts.
-        self.key = instance.key.clone().unwrap_or_default();
-        self.tcp_port = if self.wait { ready::tcp_port(&instance) } else { None };
-        self.up = self.tcp_port.is_none();
-        if !self.up {
+        self.pending_port = ready::tcp_port(&instance).filter(|_| !self.args.no_wait);
+        if self.pending_port.is_some() {
             instance.set_status(Status::Starting);
         }
         Ok(instance)
     }
 
-    /// Registers the instance before the command starts, or returns the reason why that failed.
-    async fn require(&mut self, session: &mut Session) -> Result<(), Failure> {
-        let instance = self.record(session).await.map_err(|problem| {
-            Failure::Unavailable(format!("{problem}; set the address of the instance with --address"))
-        })?;
-        let started = Registration::start(session.client.clone(), instance, self.args.ttl).await;
-        let (registration, _) = started?;
+    /// Registers the instance, and waits for the response.
+    async fn register(&mut self) -> Result<(), Failure> {
+        let instance = self.prepare_record().await?;
+        let (registration, _) =
+            Registration::start(self.session.client.clone(), instance, self.args.instance.ttl).await?;
         self.registration = Some(registration);
         Ok(())
     }
 
-    /// Prints a note if the port accepts connections before the command has started.
-    async fn warn_if_port_is_open(&mut self, session: &mut Session) {
-        if self.registration.is_none() && self.args.address.is_some() {
-            // This determines the port. The record is created again when the instance is registered.
-            let known = self.record(session).await;
-            tracing::trace!(?known, "determined the port to wait for");
+    /// Starts registering once the local address is known. DNS names may resolve only after the command has started.
+    async fn register_in_background(&mut self) -> Registration {
+        let mut is_first_error = true;
+        loop {
+            match self.prepare_record().await {
+                Ok(record) => return Registration::begin(self.session.client.clone(), record, self.args.instance.ttl),
+                Err(error) if std::mem::take(&mut is_first_error) => {
+                    let note = format!("not registered yet, trying again: {error}");
+                    self.session.output.note(&note);
+                }
+                Err(_) => {}
+            }
+            tokio::time::sleep(RESOLVE_INTERVAL).await;
         }
-        if let Some(tcp_port) = &self.tcp_port
-            && ready::accepts_connections(tcp_port).await
+    }
+
+    async fn warn_if_port_is_open(&mut self) {
+        if let Some(address @ (host, port)) = &self.pending_port
+            && ready::accepts_connections(address).await
         {
-            session.output.note(&format!(
-                "{}:{} already accepts connections, so the status changes to UP before the command is ready",
-                tcp_port.0, tcp_port.1
+            self.session.output.note(&format!(
+                "{host}:{port} already accepts connections, so the status changes to UP before the command is ready"
             ));
         }
     }
 
-    /// Registers the instance, reports its state, and changes it from STARTING to UP. Never returns.
-    async fn keep_registered(&mut self, session: &mut Session) -> Infallible {
-        if self.registration.is_none() {
-            let instance = self.wait_for_record(session).await;
-            self.registration = Some(Registration::begin(session.client.clone(), instance, self.args.ttl));
-        }
+    /// Registers the instance if necessary, reports its state, and changes its status from STARTING to UP.
+    async fn keep_registered(&mut self) -> Infallible {
+        let registration = match self.registration.take() {
+            Some(registration) => registration,
+            None => self.register_in_background().await,
+        };
+        let registration = self.registration.insert(registration);
+        let key = format_key(registration.key());
+        let mut reporter = RegistrationReporter::default();
         loop {
-            let Some(registration) = &mut self.registration else {
-                return std::future::pending().await;
-            };
-            let tcp_port = self.tcp_port.clone();
-            let opened = async {
-                match &tcp_port {
-                    Some(tcp_port) if !self.up => ready::wait_until_open(tcp_port).await,
-                    _ => std::future::pending().await,
-                }
-            };
             tokio::select! {
-                () = opened => {
-                    self.up = true;
-                    let status = self.args.status.unwrap_or(Status::Up);
+                Some(()) = OptionFuture::from(self.pending_port.as_ref().map(ready::wait_until_open)) => {
+                    self.pending_port = None;
+                    let status = self.args.instance.status.unwrap_or(Status::Up);
                     registration.update(|instance| instance.set_status(status));
                 }
-                state = registration.changed() => self.report(session, &state),
-            }
-        }
-    }
-
-    /// Retries until the local address is known, because names may resolve only after the command has started.
-    async fn wait_for_record(&mut self, session: &mut Session) -> v1::Instance {
-        let mut reported = false;
-        loop {
-            match self.record(session).await {
-                Ok(instance) => return instance,
-                Err(problem) => {
-                    if !std::mem::replace(&mut reported, true) {
-                        session
-                            .output
-                            .note(&format!("{problem}; not registered yet, trying again"));
+                state = registration.changed() => match state {
+                    RegistrationState::Held { response, .. } => {
+                        let status = response.instance.as_ref().map_or(Status::Unspecified, v1::Instance::status);
+                        self.session.output.note(&format!("{key} is registered, {}", status.as_str_name()));
+                        reporter = RegistrationReporter::default();
                     }
-                }
+                    state => reporter.report(&mut self.session.output, &state),
+                },
             }
-            tokio::time::sleep(ADDRESS_INTERVAL).await;
         }
     }
 
-    fn report(&mut self, session: &mut Session, state: &RegistrationState) {
-        if let RegistrationState::Held { response, .. } = state {
-            let instance = response.instance.as_ref();
-            let status = instance.map_or(Status::Unspecified, v1::Instance::status);
-            let key = key_text(&self.key);
-            session
-                .output
-                .note(&format!("{key} is registered, {}", status.as_str_name()));
-            self.reporter = RegistrationReporter::default();
-        } else {
-            self.reporter.report(&mut session.output, state);
-        }
-    }
-
-    /// Deregisters the instance. After another signal or a timeout, the instance is left to expire.
-    async fn deregister(&mut self, session: &mut Session, signals: &mut ForwardedSignals) {
-        let Some(registration) = self.registration.take() else {
-            return;
-        };
-        let ended = match registration.state() {
-            RegistrationState::Ended(error) => Some(error),
-            _ => None,
-        };
-        let closed = tokio::select! {
-            closed = tokio::time::timeout(DEREGISTER_MAX, registration.close()) => closed,
-            _ = signals.next_terminating() => Ok(Ok(v1::DeregisterResponse::default())),
-        };
-        let problem = match closed {
+    async fn deregister(self) {
+        let Some(registration) = self.registration else { return };
+        let key = format_key(registration.key());
+        let error = match tokio::time::timeout(DEREGISTER_TIMEOUT, registration.close()).await {
             Ok(Ok(_)) => return,
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no response within {}", durations::exact(DEREGISTER_MAX)),
+            Err(_) => format!("no response within {}", format_duration(DEREGISTER_TIMEOUT)),
         };
-        tracing::debug!(ended = ?ended.as_ref().map(Arc::<Error>::as_ref), "leaving");
-        session.output.note(&format!(
-            "could not deregister {}: {problem}; its lease expires within {}",
-            key_text(&self.key),
-            durations::exact(self.args.ttl.unwrap_or(TTL_DEFAULT))
-        ));
+        let ttl = format_duration(self.args.instance.ttl.unwrap_or(DEFAULT_TTL));
+        let note = format!("could not deregister {key}: {error}; its lease expires within {ttl}");
+        self.session.output.note(&note);
     }
 }

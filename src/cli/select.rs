@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
+use roster_api::{
+    time::duration_to_proto,
+    v1::{self, read_options::Consistency, selector::Scope},
+};
 
 use super::{
-    durations,
     failure::Failure,
-    output::Output,
     session::Session,
-    values::{EntryMatch, PositionArg, parse_duration, status},
-};
-use crate::wire::{
-    time::duration_to_proto,
-    v1::{self, r#match::Op, read_options::Consistency, selector::Scope},
+    values::{PositionArg, one_of, parse_duration, parse_metadata_match, parse_status},
 };
 
 /// The options that all reads share.
@@ -48,19 +46,15 @@ impl ReadArgs {
     }
 }
 
-/// Prints the age of a stale response.
-pub(super) fn note_age(output: &mut Output, header: Option<&v1::Header>) {
-    let Some(header) = header.filter(|header| header.stale) else {
-        return;
-    };
-    let age = match header.age {
-        Some(_) => format!("at most {} old", durations::or_dash(header.age.as_ref())),
-        None => "of unknown age".into(),
-    };
-    output.note(&format!(
-        "stale read from {} at revision {}, {age}",
-        header.node, header.revision
-    ));
+/// Returns a selector for the instances of a service that accept traffic.
+pub(super) fn serving_selector(session: &Session, service: &str) -> v1::Selector {
+    let names = vec![service.into()];
+    v1::Selector {
+        namespace: session.namespace(),
+        serving: true,
+        scope: Some(Scope::Services(v1::Services { names })),
+        ..Default::default()
+    }
 }
 
 /// The options that select instances.
@@ -68,10 +62,10 @@ pub(super) fn note_age(output: &mut Output, header: Option<&v1::Header>) {
 pub(super) struct SelectArgs {
     /// Services to select [default: all]
     #[arg(value_name = "SERVICE")]
-    pub(super) services: Vec<String>,
+    services: Vec<String>,
     /// Select services whose names start with PREFIX
     #[arg(long, conflicts_with = "services")]
-    pub(super) prefix: Option<String>,
+    prefix: Option<String>,
     /// Select all services (the default)
     #[arg(long, conflicts_with_all = ["services", "prefix"])]
     pub(super) all: bool,
@@ -80,22 +74,22 @@ pub(super) struct SelectArgs {
     pub(super) all_namespaces: bool,
     /// Only instances that accept traffic: UP with a weight above 0
     #[arg(long)]
-    pub(super) serving: bool,
+    serving: bool,
     /// Only instances with this status; may be repeated to allow several
-    #[arg(long = "status", value_parser = status)]
-    pub(super) statuses: Vec<v1::instance::Status>,
+    #[arg(long = "status", value_parser = parse_status)]
+    statuses: Vec<v1::instance::Status>,
     /// Only instances in this zone; may be repeated to allow several
     #[arg(long = "zone", value_name = "ZONE")]
-    pub(super) zones: Vec<String>,
+    zones: Vec<String>,
     /// Only instances in this region; may be repeated to allow several
     #[arg(long = "region", value_name = "REGION")]
-    pub(super) regions: Vec<String>,
+    regions: Vec<String>,
     /// Only instances with this tag; may be repeated to require several
     #[arg(long = "tag", value_name = "TAG")]
-    pub(super) tags: Vec<String>,
+    tags: Vec<String>,
     /// Only instances with this metadata; KEY alone matches any value; may be repeated to require several
-    #[arg(long = "meta", value_name = "KEY[=VALUE]")]
-    pub(super) metadata: Vec<EntryMatch>,
+    #[arg(long = "meta", value_name = "KEY[=VALUE]", value_parser = parse_metadata_match)]
+    metadata: Vec<v1::Match>,
     #[command(flatten)]
     pub(super) read: ReadArgs,
     /// Position to continue from: list waits until the node has reached it, watch starts after it
@@ -106,9 +100,9 @@ pub(super) struct SelectArgs {
 impl SelectArgs {
     /// Returns the selector for these options.
     pub(super) fn selector(&self, session: &Session) -> Result<v1::Selector, Failure> {
-        if let Some(place) = self.services.iter().find(|name| name.contains('/')) {
+        if let Some(name) = self.services.iter().find(|name| name.contains('/')) {
             return Err(Failure::Usage(format!(
-                "{place:?} is an instance, not a service: use `roster get {place}`"
+                "{name:?} is an instance, not a service: use `roster get {name}`"
             )));
         }
         if self.all_namespaces && session.namespace.is_some() {
@@ -145,45 +139,28 @@ impl SelectArgs {
             }
         }
         matches.extend(self.tags.iter().map(|tag| one_of("tag", vec![tag.clone()])));
-        matches.extend(self.metadata.iter().map(|entry| {
-            let field = format!("metadata.{}", entry.key);
-            match &entry.value {
-                Some(value) => one_of(&field, vec![value.clone()]),
-                None => v1::Match {
-                    field,
-                    op: Op::Exists.into(),
-                    values: Vec::new(),
-                },
-            }
-        }));
+        matches.extend(self.metadata.clone());
         matches
-    }
-}
-
-fn one_of(field: &str, values: Vec<String>) -> v1::Match {
-    v1::Match {
-        field: field.into(),
-        op: Op::In.into(),
-        values,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use roster_api::v1::r#match::Op;
 
     use super::*;
 
     #[derive(Parser)]
-    struct Alone {
+    struct TestCommand {
         #[command(flatten)]
         select: SelectArgs,
     }
 
-    fn matches(words: &[&str]) -> Vec<(String, Op, Vec<String>)> {
-        let words = std::iter::once("alone").chain(words.iter().copied());
-        let alone = Alone::try_parse_from(words).expect("valid");
-        let matches = alone.select.matches();
+    fn matches(args: &[&str]) -> Vec<(String, Op, Vec<String>)> {
+        let args = std::iter::once("roster").chain(args.iter().copied());
+        let command = TestCommand::try_parse_from(args).unwrap();
+        let matches = command.select.matches();
         matches
             .into_iter()
             .map(|m| (m.field.clone(), m.op(), m.values))

@@ -28,7 +28,7 @@ struct LogArgs {
 /// Each setting is an option, an environment variable (ROSTER_*) or a key of the TOML file given with --config. Options
 /// take precedence over the environment, and the environment over the file.
 ///
-/// On SIGTERM, the node ends its watches, transfers its leadership to another node, and exits.
+/// On SIGTERM, the node closes its watches, transfers its leadership to another node, and exits.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -109,12 +109,12 @@ impl DevArgs {
             log: self.log.log,
             log_json: self.log.log_json,
         };
-        let mut printed = Ok(());
-        server::run_dev(&options, |endpoints| printed = print_endpoints(output, endpoints))?;
+        let mut print_result = Ok(());
+        server::run_dev(&options, |endpoints| print_result = print_endpoints(output, endpoints))?;
         // A closed pipe didn't stop the cluster, so it isn't an error.
-        match printed {
+        match print_result {
             Err(Failure::ClosedPipe) => Ok(()),
-            printed => printed,
+            print_result => print_result,
         }
     }
 }

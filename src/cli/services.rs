@@ -1,14 +1,9 @@
-//! `roster services` and `roster namespaces`, which list the names that have instances.
+//! `roster services` and `roster namespaces`.
 
 use clap::Args;
+use roster_api::v1;
 
-use super::{
-    failure::Failure,
-    select::{ReadArgs, note_age},
-    session::Session,
-    table::Table,
-};
-use crate::wire::v1;
+use super::{failure::Failure, select::ReadArgs, session::Session, table::Table};
 
 /// Lists services, with the number of their instances in each status
 #[derive(Args, Debug)]
@@ -37,31 +32,15 @@ impl ServicesArgs {
         if session.output.is_json() {
             return session.output.message("ListServicesResponse", &response);
         }
-        let wide = session.output.is_wide();
-        let mut headings = Vec::new();
-        if self.all_namespaces {
-            headings.push("NAMESPACE");
-        }
-        headings.extend(["SERVICE", "UP", "STARTING", "DRAINING", "DOWN"]);
-        if wide {
-            headings.push("REVISION");
-        }
-        let mut table = Table::new(headings);
-        for service in &response.services {
-            let mut cells = Vec::new();
-            if self.all_namespaces {
-                cells.push(service.namespace.clone());
-            }
-            cells.push(service.service.clone());
-            cells.extend([service.up, service.starting, service.draining, service.down].map(|n| n.to_string()));
-            if wide {
-                cells.push(service.mod_revision.to_string());
-            }
-            table.row(cells);
-        }
-        session.output.table(&table)?;
-        note_age(&mut session.output, response.header.as_ref());
-        Ok(())
+        let table = Table::new(&response.services)
+            .column_if(self.all_namespaces, "NAMESPACE", |summary| &summary.namespace)
+            .column("SERVICE", |summary| &summary.service)
+            .column("UP", |summary| summary.up)
+            .column("STARTING", |summary| summary.starting)
+            .column("DRAINING", |summary| summary.draining)
+            .column("DOWN", |summary| summary.down)
+            .column_if(session.output.is_wide(), "REVISION", |summary| summary.mod_revision);
+        session.output.read_result(table.lines(), response.header)
     }
 }
 
@@ -85,16 +64,10 @@ impl NamespacesArgs {
         if session.output.is_json() {
             return session.output.message("ListNamespacesResponse", &response);
         }
-        let mut table = Table::new(["NAMESPACE", "SERVICES", "INSTANCES"]);
-        for namespace in &response.namespaces {
-            table.row([
-                namespace.namespace.clone(),
-                namespace.services.to_string(),
-                namespace.instances.to_string(),
-            ]);
-        }
-        session.output.table(&table)?;
-        note_age(&mut session.output, response.header.as_ref());
-        Ok(())
+        let table = Table::new(&response.namespaces)
+            .column("NAMESPACE", |summary| &summary.namespace)
+            .column("SERVICES", |summary| summary.services)
+            .column("INSTANCES", |summary| summary.instances);
+        session.output.read_result(table.lines(), response.header)
     }
 }

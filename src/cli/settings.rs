@@ -3,30 +3,30 @@
 use std::ops::RangeInclusive;
 
 use clap::Args;
+use roster_api::{limits, v1};
 
-use super::{failure::Failure, session::Session, table::Table};
-use crate::{model::limits, wire::v1};
+use super::{failure::Failure, session::Session, table::Columns};
 
-/// The setting that isn't a limit.
+/// The name of the setting that caps the log format.
 const FORMAT_MAX: &str = "format-max";
 
-/// Shows the settings that all nodes share, or changes some of them
+/// Shows or changes the cluster-wide settings
 ///
-/// They belong to the cluster and are stored in its log, unlike the options of `roster server`.
+/// These settings are replicated through the Raft log, unlike the options of `roster server`.
 #[derive(Args, Debug)]
 #[command(after_help = format!("\
 Settings:
   instances             maximum number of instances in the cluster ({})
   leases                maximum number of leases in the cluster ({})
   instances-per-lease   maximum number of instances of one lease ({})
-  fences                maximum number of fences without a record ({}); the oldest are dropped
-  remembered-requests   maximum number of remembered request ids ({}); the oldest are forgotten
+  fences                maximum number of fences of removed instances ({}); the oldest are dropped
+  remembered-requests   maximum number of remembered request ids ({}); the oldest are dropped
   format-max            newest format of the log that may be used; auto = what all nodes support
 
 Examples:
   roster cluster settings
   roster cluster settings instances=500000 leases=200000
-  roster cluster settings format-max=1       # before an upgrade, so that you can go back
+  roster cluster settings format-max=1       # before an upgrade, so that you can roll back
   roster cluster settings format-max=auto    # after the upgrade",
     range(&limits::INSTANCES_MAX_RANGE),
     range(&limits::LEASES_MAX_RANGE),
@@ -36,7 +36,7 @@ Examples:
 ))]
 pub(super) struct SettingsArgs {
     /// Settings to change
-    #[arg(value_name = "NAME=VALUE", value_parser = checked)]
+    #[arg(value_name = "NAME=VALUE", value_parser = validate)]
     changes: Vec<String>,
 }
 
@@ -47,9 +47,9 @@ impl SettingsArgs {
             if session.output.is_json() {
                 return session.output.message("GetSettingsResponse", &response);
             }
-            let mut table = table(response.settings.unwrap_or_default());
-            table.row(["format in use".to_owned(), response.format.to_string()]);
-            return session.output.table(&table);
+            let mut rows = rows(response.settings.unwrap_or_default());
+            rows.push(["format in use".to_owned(), response.format.to_string()]);
+            return session.output.lines(Columns::default().lines(&rows));
         }
         let mut settings = v1::Settings::default();
         for change in &self.changes {
@@ -59,7 +59,8 @@ impl SettingsArgs {
         if session.output.is_json() {
             return session.output.message("ChangeSettingsResponse", &response);
         }
-        session.output.table(&table(response.settings.unwrap_or_default()))
+        let rows = rows(response.settings.unwrap_or_default());
+        session.output.lines(Columns::default().lines(&rows))
     }
 }
 
@@ -87,28 +88,28 @@ fn limits(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] 
     ]
 }
 
-fn table(mut settings: v1::Settings) -> Table {
-    let mut table = Table::new(["SETTING", "VALUE"]);
+fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
+    let mut rows = vec![["SETTING", "VALUE"].map(String::from)];
     for (name, limit) in limits(&mut settings) {
-        table.row([name.to_owned(), limit.unwrap_or_default().to_string()]);
+        rows.push([name.to_owned(), limit.unwrap_or_default().to_string()]);
     }
     let format_max = match settings.format_max.unwrap_or_default() {
         0 => "auto".to_owned(),
         format => format.to_string(),
     };
-    table.row([FORMAT_MAX.to_owned(), format_max]);
-    table
+    rows.push([FORMAT_MAX.to_owned(), format_max]);
+    rows
 }
 
 /// Checks one `NAME=VALUE`.
-fn checked(text: &str) -> Result<String, String> {
+fn validate(text: &str) -> Result<String, String> {
     set(&mut v1::Settings::default(), text).map(|()| text.to_owned())
 }
 
 /// Applies one `NAME=VALUE` to the settings.
 fn set(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
-    let expected = || "expected NAME=VALUE, such as instances=500000".to_owned();
-    let (name, value) = text.split_once('=').ok_or_else(expected)?;
+    let invalid = || "expected NAME=VALUE, such as instances=500000".to_owned();
+    let (name, value) = text.split_once('=').ok_or_else(invalid)?;
     if name == FORMAT_MAX {
         let format = match value {
             "auto" => Some(0),
@@ -118,13 +119,13 @@ fn set(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
         return set_once(&mut settings.format_max, format, name);
     }
     let mut names = Vec::new();
-    for (known, limit) in limits(settings) {
-        if known == name {
+    for (limit_name, limit) in limits(settings) {
+        if limit_name == name {
             let number = value.parse().ok().filter(|&number| number > 0);
             let number = number.ok_or_else(|| format!("invalid number {value:?}: expected a number above 0"))?;
             return set_once(limit, number, name);
         }
-        names.push(known);
+        names.push(limit_name);
     }
     names.push(FORMAT_MAX);
     Err(format!("unknown setting {name:?}: expected {}", names.join(", ")))
@@ -141,7 +142,7 @@ fn set_once<T>(field: &mut Option<T>, value: T, name: &str) -> Result<(), String
 mod tests {
     use super::*;
 
-    fn parsed(changes: &[&str]) -> Result<v1::Settings, String> {
+    fn parse(changes: &[&str]) -> Result<v1::Settings, String> {
         let mut settings = v1::Settings::default();
         for change in changes {
             set(&mut settings, change)?;
@@ -156,7 +157,7 @@ mod tests {
             format_max: Some(0),
             ..v1::Settings::default()
         };
-        assert_eq!(parsed(&["instances=500", "format-max=auto"]), Ok(expected));
+        assert_eq!(parse(&["instances=500", "format-max=auto"]), Ok(expected));
     }
 
     #[test]
@@ -169,15 +170,15 @@ mod tests {
             (&["format=2"], "expected instances, leases, "),
             (&["fences=1", "fences=2"], "fences is given twice"),
         ] {
-            let error = parsed(changes).expect_err("it is invalid");
+            let error = parse(changes).expect_err("the change is invalid");
             assert!(error.contains(problem), "{error}");
         }
     }
 
     #[test]
     fn settings_are_shown_by_the_names_that_change_them() {
-        let settings = parsed(&["instances=500", "format-max=3"]).expect("valid");
-        let lines = table(settings).lines();
+        let settings = parse(&["instances=500", "format-max=3"]).unwrap();
+        let lines = Columns::default().lines(&rows(settings));
         assert!(lines.contains(&"instances            500".to_owned()), "{lines:#?}");
         assert!(lines.contains(&"format-max           3".to_owned()), "{lines:#?}");
     }

@@ -1,105 +1,84 @@
-//! Aligned columns without borders and without trailing spaces.
+//! Aligned columns without borders or trailing spaces.
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Width, presets};
 
 /// The number of spaces between two columns.
 const GAP: u16 = 2;
 
-/// A table with headings.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Table {
-    headings: Vec<&'static str>,
+/// A table with one row per item, built column by column.
+pub(super) struct Table<'a, T> {
+    items: &'a [T],
+    /// The headings, followed by the cells of each item.
     rows: Vec<Vec<String>>,
 }
 
-impl Table {
-    /// Creates an empty table. Headings are written in capitals.
-    pub(super) fn new(headings: impl IntoIterator<Item = &'static str>) -> Self {
-        Self {
-            headings: headings.into_iter().collect(),
-            rows: Vec::new(),
+impl<'a, T> Table<'a, T> {
+    pub(super) fn new(items: &'a [T]) -> Self {
+        let rows = vec![Vec::new(); items.len() + 1];
+        Self { items, rows }
+    }
+
+    pub(super) fn column<C: ToString>(self, heading: &str, cell: impl Fn(&'a T) -> C) -> Self {
+        self.column_if(true, heading, cell)
+    }
+
+    pub(super) fn column_if<C: ToString>(mut self, visible: bool, heading: &str, cell: impl Fn(&'a T) -> C) -> Self {
+        if visible {
+            self.rows[0].push(heading.into());
+            for (row, item) in self.rows[1..].iter_mut().zip(self.items) {
+                row.push(cell(item).to_string());
+            }
         }
+        self
     }
 
-    /// Adds a row, with one cell for each heading.
-    pub(super) fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        self.rows
-            .push(cells.into_iter().map(|cell| escape_control(&cell)).collect());
-    }
-
-    /// Returns the lines of the table, starting with the headings.
     pub(super) fn lines(&self) -> Vec<String> {
-        let mut table = blank();
-        table.set_header(self.headings.clone());
-        table.add_rows(
-            self.rows
-                .iter()
-                .map(|row| row.iter().map(String::as_str).collect::<Vec<_>>()),
-        );
-        finished(table)
+        Columns::default().lines(&self.rows)
     }
 }
 
-/// The columns of lines that are printed one after another. Columns only become wider, so that later lines align with
-/// earlier ones as far as possible.
-#[derive(Clone, Debug, Default)]
+/// The column widths of streamed output. They only grow, so that later lines align with earlier ones where possible.
+#[derive(Debug, Default)]
 pub(super) struct Columns {
     widths: Vec<u16>,
 }
 
 impl Columns {
-    /// Returns the lines for the given rows.
-    pub(super) fn lines(&mut self, rows: &[Vec<String>]) -> Vec<String> {
-        let mut table = blank();
-        table.add_rows(
-            rows.iter()
-                .map(|row| row.iter().map(|cell| escape_control(cell)).collect::<Vec<_>>()),
-        );
-        let widths = table.column_max_content_widths();
-        self.widths.resize(self.widths.len().max(widths.len()), 0);
-        for (known, now) in self.widths.iter_mut().zip(widths) {
-            *known = now.max(*known);
+    /// Formats rows as aligned lines.
+    pub(super) fn lines(&mut self, rows: &[impl AsRef<[String]>]) -> Vec<String> {
+        let mut table = comfy_table::Table::new();
+        table.load_style(presets::NOTHING);
+        table.set_content_arrangement(ContentArrangement::Disabled);
+        for row in rows {
+            table.add_row(row.as_ref().iter().map(|cell| escape_control(cell)));
         }
-        let constraints: Vec<_> = self
-            .widths
-            .iter()
-            .map(|&width| ColumnConstraint::LowerBoundary(Width::Fixed(width.saturating_add(GAP))))
-            .collect();
-        table.set_constraints(constraints);
-        finished(table)
+        let content_widths = table.column_max_content_widths();
+        self.widths.resize(self.widths.len().max(content_widths.len()), 0);
+        for ((column, width), content_width) in table.column_iter_mut().zip(&mut self.widths).zip(content_widths) {
+            *width = content_width.max(*width);
+            column.set_padding((0, GAP));
+            column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(width.saturating_add(GAP))));
+        }
+        table.lines().map(|line| line.trim_end().to_owned()).collect()
     }
 }
 
-fn blank() -> comfy_table::Table {
-    let mut table = comfy_table::Table::new();
-    table.load_style(presets::NOTHING);
-    table.set_content_arrangement(ContentArrangement::Disabled);
-    table
+/// Returns `text`, or `-` if it is empty.
+pub(super) fn or_dash(text: &str) -> String {
+    if text.is_empty() { "-" } else { text }.into()
 }
 
-fn finished(mut table: comfy_table::Table) -> Vec<String> {
-    for column in table.column_iter_mut() {
-        column.set_padding((0, GAP));
-    }
-    table.lines().map(|line| line.trim_end().to_owned()).collect()
-}
-
-/// Escapes control characters, so that a text can't break the line or control the terminal.
+/// Escapes control characters, so that a cell can't break the line or control the terminal.
 fn escape_control(text: &str) -> String {
-    if text.contains(char::is_control) {
-        text.chars()
-            .flat_map(|c| {
-                let escaped = c.is_control();
-                escaped
-                    .then(|| c.escape_default())
-                    .into_iter()
-                    .flatten()
-                    .chain((!escaped).then_some(c))
-            })
-            .collect()
-    } else {
-        text.to_owned()
+    let mut output = String::with_capacity(text.len());
+    for c in text.chars() {
+        if c.is_control() {
+            output.extend(c.escape_default());
+        } else {
+            output.push(c);
+        }
     }
+    output
 }
 
 #[cfg(test)]
@@ -112,9 +91,10 @@ mod tests {
 
     #[test]
     fn columns_align_and_lines_have_no_trailing_spaces() {
-        let mut table = Table::new(["SERVICE", "ID", "ZONE"]);
-        table.row(row(&["web", "10.0.0.7:8080", "zürich"]));
-        table.row(row(&["long-service", "1", ""]));
+        let table = Table::new(&[("web", "10.0.0.7:8080", "zürich"), ("long-service", "1", "")])
+            .column("SERVICE", |item| item.0)
+            .column("ID", |item| item.1)
+            .column("ZONE", |item| item.2);
         assert_eq!(
             table.lines(),
             [
@@ -127,22 +107,22 @@ mod tests {
 
     #[test]
     fn wide_characters_align() {
-        let mut table = Table::new(["ZONE", "ID"]);
-        table.row(row(&["東京", "1"]));
-        table.row(row(&["zone", "2"]));
+        let table = Table::new(&[("東京", 1), ("zone", 2)])
+            .column("ZONE", |item| item.0)
+            .column("ID", |item| item.1);
         assert_eq!(table.lines(), ["ZONE  ID", "東京  1", "zone  2"]);
     }
 
     #[test]
     fn control_characters_are_escaped() {
-        let mut table = Table::new(["TEXT"]);
-        table.row(row(&["a\nb\x1b[31m"]));
+        let table = Table::new(&["a\nb\x1b[31m"]).column("TEXT", |text| text);
         assert_eq!(table.lines(), ["TEXT", "a\\nb\\u{1b}[31m"]);
     }
 
     #[test]
     fn empty_table_shows_headings() {
-        assert_eq!(Table::new(["A", "B"]).lines(), ["A  B"]);
+        let table = Table::<u8>::new(&[]).column("A", |n| n).column("B", |n| n);
+        assert_eq!(table.lines(), ["A  B"]);
     }
 
     #[test]

@@ -1,114 +1,84 @@
 //! Parsers for the values of options and arguments.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{str::FromStr, time::Duration};
+
+use roster_api::v1::{self, r#match::Op};
 
 use super::failure::Failure;
-use crate::wire::v1;
 
 /// Parses a duration, such as `15s`, `1m30s` or `250ms`.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|_| format!("invalid duration {text:?}: expected 15s, 1m30s or 250ms"))
 }
 
-/// Parses a duration greater than zero, for time limits.
+/// Parses a duration greater than zero, for timeouts.
 pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
         Duration::ZERO => Err("expected more than 0s".into()),
-        wait => Ok(wait),
+        duration => Ok(duration),
     }
 }
 
-/// A port, given as `[NAME=]NUMBER[/PROTO]`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PortArg {
-    pub(super) name: String,
-    pub(super) number: u16,
-    pub(super) protocol: String,
+/// Parses a number without a sign.
+fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()))
 }
 
-impl FromStr for PortArg {
-    type Err = String;
+/// Parses `[NAME=]NUMBER[/PROTO]`.
+pub(super) fn parse_port(text: &str) -> Result<v1::Port, String> {
+    let (name, rest) = text
+        .split_once('=')
+        .filter(|(name, _)| !name.is_empty())
+        .unwrap_or(("", text));
+    let (number, protocol) = rest
+        .split_once('/')
+        .filter(|(_, protocol)| !protocol.is_empty())
+        .unwrap_or((rest, ""));
+    let Some(number @ 1..) = parse_digits::<u16>(number) else {
+        return Err(format!("invalid port {text:?}: expected 8080, http=8080 or dns=53/udp"));
+    };
+    Ok(v1::Port {
+        name: name.into(),
+        number: number.into(),
+        protocol: protocol.into(),
+        address: String::new(),
+    })
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("invalid port {text:?}: expected 8080, http=8080 or dns=53/udp");
-        let (name, rest) = match text.split_once('=') {
-            Some(("", _)) => return Err(wrong()),
-            Some((name, rest)) => (name, rest),
-            None => ("", text),
-        };
-        let (number, protocol) = match rest.split_once('/') {
-            Some((_, "")) => return Err(wrong()),
-            Some((number, protocol)) => (number, protocol),
-            None => (rest, ""),
-        };
-        let digits = !number.is_empty() && number.bytes().all(|b| b.is_ascii_digit());
-        let number = number.parse::<u16>().ok().filter(|&n| digits && n > 0);
-        Ok(Self {
-            name: name.into(),
-            number: number.ok_or_else(wrong)?,
-            protocol: protocol.into(),
-        })
+/// Parses a metadata entry, `KEY=VALUE`. The value may be empty and may contain `=`.
+pub(super) fn parse_entry(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.into(), value.into())),
+        _ => Err(format!("invalid metadata {text:?}: expected KEY=VALUE")),
     }
 }
 
-impl From<&PortArg> for v1::Port {
-    fn from(port: &PortArg) -> Self {
-        Self {
-            name: port.name.clone(),
-            number: port.number.into(),
-            protocol: port.protocol.clone(),
-            address: String::new(),
-        }
+/// Parses a metadata filter: `KEY=VALUE`, or `KEY` for any value.
+pub(super) fn parse_metadata_match(text: &str) -> Result<v1::Match, String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok(one_of(&format!("metadata.{key}"), vec![value.into()])),
+        None if !text.is_empty() => Ok(v1::Match {
+            field: format!("metadata.{text}"),
+            op: Op::Exists.into(),
+            values: Vec::new(),
+        }),
+        _ => Err(format!("invalid metadata {text:?}: expected KEY=VALUE or KEY")),
     }
 }
 
-/// A metadata entry, given as `KEY=VALUE`. The value may be empty and may contain `=`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
-    pub(super) key: String,
-    pub(super) value: String,
-}
-
-impl FromStr for Entry {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text.split_once('=') {
-            Some((key, value)) if !key.is_empty() => Ok(Self {
-                key: key.into(),
-                value: value.into(),
-            }),
-            _ => Err(format!("invalid metadata {text:?}: expected KEY=VALUE")),
-        }
-    }
-}
-
-/// A metadata filter, given as `KEY=VALUE`, or as `KEY` for any value.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct EntryMatch {
-    pub(super) key: String,
-    pub(super) value: Option<String>,
-}
-
-impl FromStr for EntryMatch {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (key, value) = match text.split_once('=') {
-            Some((key, value)) => (key, Some(value.to_owned())),
-            None => (text, None),
-        };
-        if key.is_empty() {
-            return Err(format!("invalid metadata {text:?}: expected KEY=VALUE or KEY"));
-        }
-        Ok(Self { key: key.into(), value })
+/// Returns a filter that requires `field` to have one of the values.
+pub(super) fn one_of(field: &str, values: Vec<String>) -> v1::Match {
+    v1::Match {
+        field: field.into(),
+        op: Op::In.into(),
+        values,
     }
 }
 
 /// A change of the metadata: `KEY=VALUE` sets an entry, `KEY-` removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum EntryChange {
-    Set(Entry),
+    Set((String, String)),
     Remove(String),
 }
 
@@ -117,7 +87,7 @@ impl FromStr for EntryChange {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains('=') {
-            return text.parse().map(Self::Set);
+            return parse_entry(text).map(Self::Set);
         }
         match text.strip_suffix('-') {
             Some(key) if !key.is_empty() => Ok(Self::Remove(key.into())),
@@ -149,7 +119,7 @@ impl FromStr for TagChange {
 }
 
 /// Parses a status in upper or lower case.
-pub(super) fn status(text: &str) -> Result<v1::instance::Status, String> {
+pub(super) fn parse_status(text: &str) -> Result<v1::instance::Status, String> {
     let status = v1::instance::Status::from_str_name(&text.to_ascii_uppercase());
     status
         .filter(|&status| status != v1::instance::Status::Unspecified)
@@ -157,7 +127,7 @@ pub(super) fn status(text: &str) -> Result<v1::instance::Status, String> {
 }
 
 /// Parses the id of a lease, a number greater than 0.
-pub(super) fn lease_id(text: &str) -> Result<i64, String> {
+pub(super) fn parse_lease_id(text: &str) -> Result<i64, String> {
     let id = text.parse::<i64>().ok().filter(|&id| id > 0);
     id.ok_or_else(|| format!("invalid lease id {text:?}: expected a number greater than 0"))
 }
@@ -174,37 +144,35 @@ impl FromStr for PositionArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("invalid position {text:?}: expected CLUSTER:REVISION, as printed by `roster watch`");
+        let invalid = || format!("invalid position {text:?}: expected CLUSTER:REVISION, as printed by `roster watch`");
         let (cluster_id, revision) = match text.split_once(':') {
             Some((cluster, revision)) => (Some(cluster), revision),
             None => (None, text),
         };
         if cluster_id.is_some_and(|id| id.len() != 16 || !id.bytes().all(|b| b.is_ascii_hexdigit())) {
-            return Err(wrong());
+            return Err(invalid());
         }
-        let digits = revision.bytes().all(|b| b.is_ascii_digit());
-        let revision = revision.parse::<i64>().ok().filter(|_| digits);
         Ok(Self {
             cluster_id: cluster_id.map(str::to_owned),
-            revision: revision.ok_or_else(wrong)?,
+            revision: parse_digits(revision).ok_or_else(invalid)?,
         })
     }
 }
 
 /// Formats a position so that [`PositionArg`] can parse it.
-pub(super) fn position(position: &v1::Position) -> impl fmt::Display {
+pub(super) fn format_position(position: &v1::Position) -> String {
     format!("{}:{}", position.cluster_id, position.revision)
 }
 
-/// Parses the key of an instance from `SERVICE ID`, `SERVICE/ID` or `NAMESPACE/SERVICE/ID`. If no id is given, it is
-/// empty. The cluster checks whether the names are valid.
+/// Parses the key of an instance from `SERVICE ID`, `SERVICE/ID` or `NAMESPACE/SERVICE/ID`. A missing id is left
+/// empty. The server validates the names.
 pub(super) fn instance_key(
     namespace: Option<&str>,
     service: &str,
     id: Option<&str>,
 ) -> Result<v1::InstanceKey, Failure> {
     let parts: Vec<&str> = service.split('/').collect();
-    let (written_namespace, service, written_id) = match parts[..] {
+    let (path_namespace, service, path_id) = match parts[..] {
         [service] => (None, service, None),
         [service, id] => (None, service, Some(id)),
         [namespace, service, id] => (Some(namespace), service, Some(id)),
@@ -214,14 +182,14 @@ pub(super) fn instance_key(
             )));
         }
     };
-    let one = |what: &str, a: Option<&str>, b: Option<&str>| match (a, b) {
-        (Some(a), Some(b)) if a != b => Err(Failure::Usage(format!("conflicting {what}s: {a:?} and {b:?}"))),
+    let merge = |field: &str, a: Option<&str>, b: Option<&str>| match (a, b) {
+        (Some(a), Some(b)) if a != b => Err(Failure::Usage(format!("conflicting {field}s: {a:?} and {b:?}"))),
         (a, b) => Ok(a.or(b).unwrap_or_default().to_owned()),
     };
     Ok(v1::InstanceKey {
-        namespace: one("namespace", written_namespace, namespace)?,
+        namespace: merge("namespace", path_namespace, namespace)?,
         service: service.into(),
-        id: one("id", written_id, id)?,
+        id: merge("id", path_id, id)?,
     })
 }
 
@@ -232,13 +200,13 @@ pub(super) fn existing_instance_key(
     id: Option<&str>,
     command: &str,
 ) -> Result<v1::InstanceKey, Failure> {
-    let place = instance_key(namespace, service, id)?;
-    if place.id.is_empty() {
+    let key = instance_key(namespace, service, id)?;
+    if key.id.is_empty() {
         return Err(Failure::Usage(format!(
             "missing instance id: use `roster {command} {service} ID`; `roster list {service}` shows the ids"
         )));
     }
-    Ok(place)
+    Ok(key)
 }
 
 #[cfg(test)]
@@ -247,7 +215,8 @@ mod tests {
 
     #[test]
     fn ports_are_parsed_in_all_forms() {
-        let port = |name: &str, number, protocol: &str| PortArg {
+        let port = |name: &str, number, protocol: &str| v1::Port {
+            address: String::new(),
             name: name.into(),
             number,
             protocol: protocol.into(),
@@ -259,10 +228,10 @@ mod tests {
             ("53/udp", port("", 53, "udp")),
             ("65535", port("", 65_535, "")),
         ] {
-            assert_eq!(text.parse(), Ok(expected), "{text}");
+            assert_eq!(parse_port(text), Ok(expected), "{text}");
         }
         for text in ["", "0", "65536", "+80", "-1", "http", "=80", "80/", "http=", "a=b=80"] {
-            assert!(text.parse::<PortArg>().is_err(), "{text:?}");
+            assert!(parse_port(text).is_err(), "{text:?}");
         }
     }
 
@@ -276,11 +245,13 @@ mod tests {
 
     #[test]
     fn metadata_value_may_contain_equals_signs() {
-        let entry: Entry = "url=http://x/?a=b".parse().expect("valid");
-        assert_eq!((entry.key.as_str(), entry.value.as_str()), ("url", "http://x/?a=b"));
-        assert_eq!("k=".parse::<Entry>().map(|entry| entry.value), Ok(String::new()));
-        assert!("k".parse::<Entry>().is_err() && "=v".parse::<Entry>().is_err());
-        assert_eq!("k".parse::<EntryMatch>().map(|entry| entry.value), Ok(None));
+        assert_eq!(
+            parse_entry("url=http://x/?a=b"),
+            Ok(("url".into(), "http://x/?a=b".into()))
+        );
+        assert_eq!(parse_entry("k="), Ok(("k".into(), String::new())));
+        assert!(parse_entry("k").is_err() && parse_entry("=v").is_err());
+        assert_eq!(parse_metadata_match("k").unwrap().op(), Op::Exists);
     }
 
     #[test]
@@ -290,11 +261,8 @@ mod tests {
         assert_eq!("-y".parse(), Ok(TagChange::Remove("y".into())));
         assert!("+".parse::<TagChange>().is_err() && "-".parse::<TagChange>().is_err());
         assert_eq!("k-".parse(), Ok(EntryChange::Remove("k".into())));
-        let set = Entry {
-            key: "k-".into(),
-            value: "v".into(),
-        };
-        assert_eq!("k-=v".parse(), Ok(EntryChange::Set(set)));
+        let entry = ("k-".into(), "v".into());
+        assert_eq!("k-=v".parse(), Ok(EntryChange::Set(entry)));
         assert!("k".parse::<EntryChange>().is_err() && "-".parse::<EntryChange>().is_err());
     }
 
@@ -305,15 +273,15 @@ mod tests {
             service: "web".into(),
             id: id.into(),
         };
-        let read = |namespace, service, id| instance_key(namespace, service, id).map_err(|failure| failure.line());
-        assert_eq!(read(None, "web", Some("1")), Ok(key("", "1")));
-        assert_eq!(read(None, "web/1", None), Ok(key("", "1")));
-        assert_eq!(read(Some("prod"), "web/1", None), Ok(key("prod", "1")));
-        assert_eq!(read(None, "prod/web/1", None), Ok(key("prod", "1")));
-        assert_eq!(read(None, "web", None), Ok(key("", "")));
-        assert!(read(None, "web/1", Some("2")).is_err());
-        assert!(read(Some("test"), "prod/web/1", None).is_err());
-        assert!(read(None, "a/b/c/d", None).is_err());
+        let parse = |namespace, service, id| instance_key(namespace, service, id).map_err(|failure| failure.line());
+        assert_eq!(parse(None, "web", Some("1")), Ok(key("", "1")));
+        assert_eq!(parse(None, "web/1", None), Ok(key("", "1")));
+        assert_eq!(parse(Some("prod"), "web/1", None), Ok(key("prod", "1")));
+        assert_eq!(parse(None, "prod/web/1", None), Ok(key("prod", "1")));
+        assert_eq!(parse(None, "web", None), Ok(key("", "")));
+        assert!(parse(None, "web/1", Some("2")).is_err());
+        assert!(parse(Some("test"), "prod/web/1", None).is_err());
+        assert!(parse(None, "a/b/c/d", None).is_err());
         assert!(existing_instance_key(None, "web", None, "get").is_err());
     }
 
@@ -323,10 +291,10 @@ mod tests {
             cluster_id: "00000000deadbeef".into(),
             revision: 42,
         };
-        let read: PositionArg = position(&original).to_string().parse().expect("valid");
-        assert_eq!(read.cluster_id.as_deref(), Some("00000000deadbeef"));
-        assert_eq!(read.revision, 42);
-        assert_eq!("42".parse::<PositionArg>().map(|read| read.cluster_id), Ok(None));
+        let arg: PositionArg = format_position(&original).parse().unwrap();
+        assert_eq!(arg.cluster_id.as_deref(), Some("00000000deadbeef"));
+        assert_eq!(arg.revision, 42);
+        assert_eq!("42".parse::<PositionArg>().map(|arg| arg.cluster_id), Ok(None));
         for text in ["", "x:1", "00000000deadbeef:", "-1", "00000000deadbeef:+1"] {
             assert!(text.parse::<PositionArg>().is_err(), "{text:?}");
         }
@@ -334,8 +302,8 @@ mod tests {
 
     #[test]
     fn status_is_parsed_in_any_case() {
-        assert_eq!(status("up"), Ok(v1::instance::Status::Up));
-        assert_eq!(status("Draining"), Ok(v1::instance::Status::Draining));
-        assert!(status("status_unspecified").is_err() && status("gone").is_err());
+        assert_eq!(parse_status("up"), Ok(v1::instance::Status::Up));
+        assert_eq!(parse_status("Draining"), Ok(v1::instance::Status::Draining));
+        assert!(parse_status("status_unspecified").is_err() && parse_status("gone").is_err());
     }
 }

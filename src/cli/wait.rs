@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
-use roster_client::{Error, WatchEvent, Watcher};
+use roster_api::{time::format_duration, v1};
+use roster_client::{WatchEvent, Watcher};
 use tokio::time::Instant;
 
-use super::{durations, failure::Failure, session::Session};
-use crate::wire::v1::{self, selector::Scope};
+use super::{failure::Failure, select::serving_selector, session::Session};
 
-/// The default time limit.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum time limit. `--timeout` accepts values that would overflow the clock.
+/// The maximum timeout. `--timeout` accepts values that would overflow the clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Waits until a service has enough instances that accept traffic
@@ -34,74 +32,48 @@ pub(super) struct WaitArgs {
 impl WaitArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         let request = v1::WatchRequest {
-            selector: Some(v1::Selector {
-                namespace: session.namespace(),
-                serving: true,
-                scope: Some(Scope::Services(v1::Services {
-                    names: vec![self.service.clone()],
-                })),
-                ..Default::default()
-            }),
+            selector: Some(serving_selector(session, &self.service)),
             ..Default::default()
         };
-        let timeout = session.timeout.unwrap_or(TIMEOUT);
+        let timeout = session.client.options().timeout;
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let count = usize::try_from(self.count).unwrap_or(usize::MAX);
         let mut watcher = Watcher::new(session.client.clone(), request);
-        let mut interruption: Option<Error> = None;
-        let mut header = None;
-        loop {
-            let event = match tokio::time::timeout_at(deadline, watcher.next()).await {
-                Ok(event) => event?,
-                Err(_) => return Err(self.too_few(&watcher, interruption, timeout)),
+        let mut last_error = None;
+        let mut step = loop {
+            let Ok(event) = tokio::time::timeout_at(deadline, watcher.next()).await else {
+                return Err(last_error.map_or_else(|| self.timeout_failure(&watcher, timeout), Failure::Call));
             };
-            if let WatchEvent::Step(step) = &event {
-                header = step.messages.last().and_then(|message| message.header.clone());
-            }
-            match event {
-                WatchEvent::Step(_) if watcher.view().len() >= count => break,
-                WatchEvent::Interrupted(error) => interruption = Some(error),
-                WatchEvent::Step(_) | WatchEvent::Progress(_) | WatchEvent::Resumed(_) => interruption = None,
-            }
-        }
-        let serving: Vec<v1::Instance> = watcher
-            .view()
-            .instances()
-            .map(|instance| v1::Instance::clone(instance))
-            .collect();
+            last_error = match event? {
+                WatchEvent::Step(step) if watcher.view().len() >= count => break step,
+                WatchEvent::Interrupted(error) => Some(error),
+                _ => None,
+            };
+        };
+        let view = watcher.view();
         if session.output.is_json() {
-            // Print the instances like `roster list`.
             let response = v1::ListResponse {
-                header,
-                instances: serving,
-                position: watcher.position().cloned(),
+                header: step.messages.pop().and_then(|message| message.header),
+                instances: view.instances().map(|record| v1::Instance::clone(record)).collect(),
+                position: view.position().cloned(),
                 ..Default::default()
             };
             return session.output.message("ListResponse", &response);
         }
-        session
-            .output
-            .line(&format!("{} serving instances of {}", serving.len(), self.service))
+        let line = format!("{} serving instances of {}", view.len(), self.service);
+        session.output.line(&line)
     }
 
-    fn too_few(&self, watcher: &Watcher, interruption: Option<Error>, timeout: Duration) -> Failure {
-        // The number of instances is unknown: no node has sent it, or the watch is interrupted.
-        if let Some(error) = interruption {
-            return error.into();
-        }
+    fn timeout_failure(&self, watcher: &Watcher, timeout: Duration) -> Failure {
+        let Self { service, count } = self;
+        let timeout = format_duration(timeout);
         if watcher.position().is_none() {
-            return Failure::Unavailable(format!(
-                "no node sent the instances of {} within {}",
-                self.service,
-                durations::exact(timeout)
-            ));
+            return Failure::Unavailable(format!("cannot watch {service}: no response within {timeout}"));
         }
         Failure::Failed(format!(
-            "too few serving instances of {1} after {2}: {0}, expected {3}; increase --timeout to wait longer",
-            watcher.view().len(),
-            self.service,
-            durations::exact(timeout),
-            self.count
+            "too few serving instances of {service} after {timeout}: {}, expected {count}; increase --timeout to wait \
+             longer",
+            watcher.view().len()
         ))
     }
 }

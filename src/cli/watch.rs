@@ -1,22 +1,29 @@
 //! `roster watch`: prints changes of instances as they happen.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use clap::Args;
-use roster_client::{Error, Step, WatchEvent, Watcher};
-use tokio::time::Instant;
-
-use super::{
-    failure::Failure, instance, interrupt::Interrupts, select::SelectArgs, session::Session, table::Columns, values,
-};
-use crate::wire::{
+use roster_api::{
     time::duration_to_proto,
     v1::{self, change, watch_request::Start},
 };
+use roster_client::{Error, ErrorKind, Step, View, WatchEvent, Watcher};
+use tokio::time::Instant;
 
-/// The default time limit for the first step. After that, the watch survives interruptions of any length.
+use super::{
+    failure::Failure,
+    instance,
+    output::{Output, pipe_closed},
+    select::SelectArgs,
+    session::Session,
+    signals::Signals,
+    table::Columns,
+    values,
+};
+
+/// The default timeout for starting the watch. Once it has started, it retries indefinitely.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time limit for the first step while no node can be connected to.
+/// The timeout for starting the watch if no node is reachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Watches instances and prints their changes
@@ -30,7 +37,7 @@ Examples:
   roster watch web
   roster watch --all --serving -o json
   roster watch web --after 5f0c6d1e2a3b4c5d:1042    # continue an earlier watch
-  roster watch web --max-age 3s                     # change to another node if the state gets older")]
+  roster watch web --max-age 3s                     # fail over if the node is more than 3s stale")]
 pub(super) struct WatchArgs {
     #[command(flatten)]
     select: SelectArgs,
@@ -38,41 +45,51 @@ pub(super) struct WatchArgs {
 
 impl WatchArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let mut interrupts = Interrupts::listen()?;
+        let mut interrupts = Signals::interrupts()?;
         let request = self.request(session).await?;
         let mut watcher = Watcher::new(session.client.clone(), request).without_view();
-        let mut printer = StepPrinter::new(self.select.all_namespaces);
-        let mut start_limit = Some(StartLimit::new(session.timeout.unwrap_or(START_TIMEOUT)));
-        let mut interrupted = false;
+        let mut printer = StepPrinter {
+            with_namespace: self.select.all_namespaces,
+            ..Default::default()
+        };
+        let mut start_timeout = Some(StartTimeout {
+            started_at: Instant::now(),
+            timeout: session.timeout.unwrap_or(START_TIMEOUT),
+            last_node_error: None,
+        });
+        let mut is_failing_over = false;
         loop {
             let event = tokio::select! {
-                () = interrupts.next() => break,
+                _ = interrupts.next() => break,
+                failure = pipe_closed() => return Err(failure),
                 event = watcher.next() => event?,
             };
             match event {
                 WatchEvent::Step(step) => {
-                    start_limit = None;
-                    printer.step(session, &step)?;
-                    session.output.flush()?;
+                    start_timeout = None;
+                    printer.print(&mut session.output, &step)?;
                 }
-                WatchEvent::Progress(message) => progress(session, &message)?,
+                WatchEvent::Progress(message) if session.output.is_json() => {
+                    session.output.message("WatchResponse", &message)?
+                }
+                WatchEvent::Progress(_) => {}
                 WatchEvent::Interrupted(error) => {
-                    if let Some(start_limit) = &mut start_limit {
-                        start_limit.failed(error.clone())?;
+                    if let Some(start_timeout) = &mut start_timeout {
+                        start_timeout.on_failure(error.clone())?;
                     }
-                    if !std::mem::replace(&mut interrupted, true) {
+                    if !std::mem::replace(&mut is_failing_over, true) {
                         session.output.recoverable_error("trying another node", &error);
                     }
                 }
                 WatchEvent::Resumed(endpoint) => {
-                    interrupted = false;
-                    session.output.note(&format!("watching at {endpoint}"));
+                    is_failing_over = false;
+                    session.output.note(&format!("watch resumed on {endpoint}"));
                 }
             }
-            session.output.check_reader()?;
+            session.output.flush()?;
         }
         if let Some(position) = watcher.position() {
-            let position = values::position(position);
+            let position = values::format_position(position);
             session.output.note(&format!("continue with --after {position}"));
         }
         Ok(())
@@ -96,12 +113,9 @@ impl WatchArgs {
                 })
             }
         };
-        let max_age = match self.select.read.max_age {
-            Some(age) => Some(age),
-            // Zero means no limit.
-            None if self.select.read.stale => Some(Duration::ZERO),
-            None => None,
-        };
+        // A `max_age` of zero means no limit.
+        let read = &self.select.read;
+        let max_age = read.max_age.or(read.stale.then_some(Duration::ZERO));
         Ok(v1::WatchRequest {
             selector: Some(self.select.selector(session)?),
             max_age: max_age.map(duration_to_proto),
@@ -111,184 +125,120 @@ impl WatchArgs {
     }
 }
 
-/// The time before the first step. Only then does an unavailable cluster end the watch.
-#[derive(Debug)]
-struct StartLimit {
-    began: Instant,
-    time_limit: Duration,
-    /// The last error that a node returned.
-    last_api_error: Option<Error>,
+/// Limits the retries of a watch that hasn't received its first step.
+struct StartTimeout {
+    started_at: Instant,
+    timeout: Duration,
+    /// The last error from a reachable node. It is more informative than a later connection error.
+    last_node_error: Option<Error>,
 }
 
-impl StartLimit {
-    fn new(time_limit: Duration) -> Self {
-        Self {
-            began: Instant::now(),
-            time_limit,
-            last_api_error: None,
+impl StartTimeout {
+    /// Records a failed attempt. Returns an error if the timeout has elapsed.
+    fn on_failure(&mut self, error: Error) -> Result<(), Error> {
+        if !matches!(error.kind, ErrorKind::Unreachable(_)) {
+            self.last_node_error = Some(error.clone());
         }
-    }
-
-    /// Records a failed attempt. Returns an error if the time limit has passed.
-    fn failed(&mut self, error: Error) -> Result<(), Error> {
-        let absent = matches!(error, Error::Unreachable { .. });
-        if !absent {
-            self.last_api_error = Some(error.clone());
-        }
-        let time_limit = if self.last_api_error.is_some() {
-            self.time_limit
-        } else {
-            self.time_limit.min(UNREACHABLE_TIMEOUT)
-        };
-        if self.began.elapsed() >= time_limit {
-            return Err(self.last_api_error.take().unwrap_or(error));
+        let elapsed = self.started_at.elapsed();
+        if elapsed >= self.timeout || (self.last_node_error.is_none() && elapsed >= UNREACHABLE_TIMEOUT) {
+            return Err(self.last_node_error.take().unwrap_or(error));
         }
         Ok(())
     }
 }
 
-type Key = (String, String, String);
-
-/// Prints steps, and remembers the instances to tell new ones from changed ones.
-#[derive(Debug)]
+/// Prints the steps of a watch as differences from the previous view.
+#[derive(Default)]
 struct StepPrinter {
     with_namespace: bool,
     columns: Columns,
-    shown: BTreeMap<Key, v1::Instance>,
-    began: bool,
+    view: View,
+    has_printed: bool,
 }
 
 impl StepPrinter {
-    fn new(with_namespace: bool) -> Self {
-        Self {
-            with_namespace,
-            columns: Columns::default(),
-            shown: BTreeMap::new(),
-            began: false,
-        }
-    }
-
-    /// Prints a step.
-    fn step(&mut self, session: &mut Session, step: &Step) -> Result<(), Failure> {
-        if session.output.is_json() {
-            for message in &step.messages {
-                session.output.message("WatchResponse", message)?;
-            }
-            return Ok(());
+    fn print(&mut self, output: &mut Output, step: &Step) -> Result<(), Failure> {
+        if output.is_json() {
+            let mut messages = step.messages.iter();
+            return messages.try_for_each(|message| output.message("WatchResponse", message));
         }
         if let Some(reason) = step.reset {
-            let why = match reason {
-                v1::reset::Reason::Compacted => "the changes since then are no longer available",
-                v1::reset::Reason::Lagged => "this watch was too slow",
+            let reason = match reason {
+                v1::reset::Reason::Compacted => "the requested revision has been compacted",
+                v1::reset::Reason::Lagged => "the watch fell too far behind",
                 v1::reset::Reason::OtherCluster => "the position is from another cluster, or from before a restore",
-                v1::reset::Reason::Unspecified => "the node gave no reason",
+                v1::reset::Reason::Unspecified => "unknown reason",
             };
-            let follows = match self.began {
-                true => "the next lines show the differences to a new snapshot",
-                false => "the watch cannot continue from that revision, so it starts with all instances",
+            let action = if self.has_printed {
+                "printing the differences from a new snapshot"
+            } else {
+                "printing all instances"
             };
-            session.output.note(&format!("reset: {why}; {follows}"));
+            output.note(&format!("reset: {reason}; {action}"));
         }
-        self.began = true;
+        self.has_printed = true;
         let rows = self.rows(step);
-        for line in self.columns.lines(&rows) {
-            session.output.line(&line)?;
-        }
-        Ok(())
+        output.lines(self.columns.lines(&rows))
     }
 
     fn rows(&mut self, step: &Step) -> Vec<Vec<String>> {
-        let mut rows = Vec::new();
         if step.snapshot {
-            let mut now = BTreeMap::new();
-            for instance in step.changes().filter_map(|change| change.instance.clone()) {
-                now.insert(key_of(instance.key.as_ref()), instance);
-            }
-            let before = std::mem::take(&mut self.shown);
-            for (key, instance) in &before {
-                if !now.contains_key(key) {
-                    rows.push(self.row("-", instance, ""));
-                }
-            }
-            for (key, instance) in &now {
-                match before.get(key) {
-                    None => rows.push(self.row("+", instance, "")),
-                    Some(known) if known != instance => rows.push(self.row("~", instance, "")),
-                    Some(_) => {}
-                }
-            }
-            self.shown = now;
-            return rows;
+            return self.snapshot_rows(step);
         }
+        let mut rows = Vec::new();
         for change in step.changes() {
-            match change.kind() {
-                change::Kind::Put => {
-                    let Some(instance) = &change.instance else { continue };
-                    let known = self.shown.insert(key_of(instance.key.as_ref()), instance.clone());
-                    rows.push(self.row(if known.is_some() { "~" } else { "+" }, instance, ""));
+            let previous = self.view.apply(change);
+            match (change.kind(), &change.instance) {
+                (change::Kind::Put, Some(instance)) => {
+                    rows.push(self.row(if previous.is_some() { "~" } else { "+" }, instance, ""))
                 }
-                change::Kind::Remove => {
-                    let key = change.removed.clone().unwrap_or_default();
-                    let known = self.shown.remove(&key_of(Some(&key)));
-                    let instance = known.unwrap_or(v1::Instance {
-                        key: Some(key),
-                        ..Default::default()
-                    });
-                    rows.push(self.row("-", &instance, why(change.reason())));
+                (change::Kind::Remove, _) => {
+                    // The view lacks the record if the watch started without a snapshot.
+                    let mut instance = previous.as_deref().cloned().unwrap_or_default();
+                    instance.key.clone_from(&change.removed);
+                    rows.push(self.row("-", &instance, format_reason(change.reason())));
                 }
-                change::Kind::Unspecified => {}
+                _ => {}
             }
         }
         rows
     }
 
-    fn row(&self, sign: &str, instance: &v1::Instance, why: &str) -> Vec<String> {
-        let key = instance.key.clone().unwrap_or_default();
-        let mut cells = vec![sign.to_owned()];
-        if self.with_namespace {
-            cells.push(key.namespace);
+    fn snapshot_rows(&mut self, step: &Step) -> Vec<Vec<String>> {
+        let old_view = std::mem::take(&mut self.view);
+        for change in step.changes() {
+            self.view.apply(change);
         }
-        // A removal contains only the key. If the instance isn't known from before, leave the other columns empty.
-        let known = !instance.address.is_empty() || !instance.ports.is_empty();
-        let when_known = |text: String| if known { text } else { String::new() };
-        cells.extend([
-            key.service,
-            key.id,
-            when_known(instance::endpoint(instance)),
-            if sign == "-" {
-                why.to_owned()
-            } else {
-                instance::status_name(instance).into()
-            },
-            if sign == "-" {
-                String::new()
-            } else {
-                format!(
-                    "weight {}",
-                    instance.weight.unwrap_or(crate::model::limits::WEIGHT_DEFAULT)
-                )
-            },
-            when_known(instance.zone.clone()),
-        ]);
+        let find = |view: &View, instance: &v1::Instance| view.instance(instance.key.as_ref()?).cloned();
+        let removals = old_view.instances().filter(|old| find(&self.view, old).is_none());
+        let mut rows: Vec<_> = removals.map(|old| self.row("-", old, "")).collect();
+        for new in self.view.instances() {
+            match find(&old_view, new) {
+                None => rows.push(self.row("+", new, "")),
+                Some(old) if old != *new => rows.push(self.row("~", new, "")),
+                Some(_) => {}
+            }
+        }
+        rows
+    }
+
+    fn row(&self, sign: &str, record: &v1::Instance, removal_reason: &str) -> Vec<String> {
+        let key = record.key.clone().unwrap_or_default();
+        let mut cells = vec![sign.to_owned()];
+        cells.extend(self.with_namespace.then_some(key.namespace));
+        cells.extend([key.service, key.id, instance::endpoint(record)]);
+        if sign == "-" {
+            cells.extend([removal_reason.into(), String::new()]);
+        } else {
+            cells.push(instance::status_name(record).into());
+            cells.push(format!("weight {}", instance::weight(record)));
+        }
+        cells.push(record.zone.clone());
         cells
     }
 }
 
-/// Prints a progress message, for scripts only.
-fn progress(session: &mut Session, message: &v1::WatchResponse) -> Result<(), Failure> {
-    if session.output.is_json() {
-        session.output.message("WatchResponse", message)?;
-        session.output.flush()?;
-    }
-    Ok(())
-}
-
-fn key_of(key: Option<&v1::InstanceKey>) -> Key {
-    let key = key.cloned().unwrap_or_default();
-    (key.namespace, key.service, key.id)
-}
-
-fn why(reason: change::Reason) -> &'static str {
+fn format_reason(reason: change::Reason) -> &'static str {
     match reason {
         change::Reason::Unspecified => "",
         change::Reason::Deregistered => "deregistered",
@@ -351,7 +301,7 @@ mod tests {
 
     #[test]
     fn lines_mark_added_removed_and_changed_instances() {
-        let mut printer = StepPrinter::new(false);
+        let mut printer = StepPrinter::default();
         assert_eq!(
             lines(&mut printer, &step(true, vec![put("1", 100), put("2", 100)])),
             [
@@ -372,14 +322,14 @@ mod tests {
 
     #[test]
     fn reset_prints_only_differences() {
-        let mut printer = StepPrinter::new(false);
+        let mut printer = StepPrinter::default();
         let _ = lines(
             &mut printer,
             &step(true, vec![put("1", 100), put("2", 100), put("3", 100)]),
         );
-        let fresh = step(true, vec![put("1", 100), put("2", 7), put("4", 100)]);
+        let snapshot = step(true, vec![put("1", 100), put("2", 7), put("4", 100)]);
         assert_eq!(
-            lines(&mut printer, &fresh),
+            lines(&mut printer, &snapshot),
             [
                 "-  web  3  10.0.0.3",
                 "~  web  2  10.0.0.2  UP  weight 7",

@@ -40,7 +40,7 @@ pub struct TtlError;
 
 impl Ttl {
     /// The TTL of an instance's own lease if the owner doesn't choose one.
-    pub const DEFAULT: Self = Self(15_000);
+    pub const DEFAULT: Self = Self(super::limits::TTL_DEFAULT_MS);
 
     /// Creates a TTL from milliseconds.
     ///

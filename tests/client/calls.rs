@@ -1,4 +1,4 @@
-//! Tests of calls that the client must repeat at another node, and of those that it must not.
+//! Tests of calls that the client must retry on another node, and of those that it must not.
 
 use std::{net::TcpListener, time::Duration};
 
@@ -6,7 +6,7 @@ use roster::wire::{
     error::{Reason, WriteOutcome},
     v1,
 };
-use roster_client::{Client, Error, Options};
+use roster_client::{Client, ErrorKind, Options};
 
 use crate::{
     client,
@@ -50,18 +50,18 @@ async fn call_switches_to_available_node() {
     registry.put("web", "1");
     first.set_mode(Mode::Rejecting(Reason::NoLeader, Some(WriteOutcome::NotApplied)));
     let client = client(&[&first, &second]);
-    let updated = with_timeout("an update", client.update(update("1")))
+    let response = with_timeout("an update", client.update(update("1")))
         .await
         .expect("the update succeeds");
-    assert_eq!(updated.instance.and_then(|instance| instance.weight), Some(7));
+    assert_eq!(response.instance.and_then(|instance| instance.weight), Some(7));
     // The next call starts at this node.
-    let got = client
+    let result = client
         .get(v1::GetRequest {
             key: key("1"),
             read: None,
         })
         .await;
-    assert!(got.is_ok());
+    assert!(result.is_ok());
     assert_eq!((first.calls("get"), second.calls("get")), (0, 1));
 }
 
@@ -114,17 +114,17 @@ async fn call_is_retried_after_connection_breaks() {
         ..Options::default()
     };
 
-    let (broken, thread) = closing_server();
-    let list = format!("{broken},{}", node.address);
-    let client = Client::new(list.parse().expect("valid endpoints"), options.clone());
+    let (bad_address, thread) = closing_server();
+    let addresses = format!("{bad_address},{}", node.address);
+    let client = Client::new(addresses.parse().expect("valid endpoints"), options.clone());
     assert!(with_timeout("an update", client.update(update("1"))).await.is_ok());
     assert_eq!(node.calls("update"), 1);
     thread.join().expect("the thread doesn't panic");
 
-    let (broken, thread) = closing_server();
-    let list = format!("{broken},{}", node.address);
-    let client = Client::new(list.parse().expect("valid endpoints"), options);
-    let read = with_timeout(
+    let (bad_address, thread) = closing_server();
+    let addresses = format!("{bad_address},{}", node.address);
+    let client = Client::new(addresses.parse().expect("valid endpoints"), options);
+    let result = with_timeout(
         "a read",
         client.get(v1::GetRequest {
             key: key("1"),
@@ -132,7 +132,7 @@ async fn call_is_retried_after_connection_breaks() {
         }),
     )
     .await;
-    assert!(read.is_ok(), "{read:?}");
+    assert!(result.is_ok(), "{result:?}");
     thread.join().expect("the thread doesn't panic");
 }
 
@@ -153,14 +153,18 @@ async fn unreachable_nodes_fail_write_as_not_applied() {
     first.stop();
     second.stop();
     let client = client(&[&first, &second]);
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let error = with_timeout("an update", client.update(update("1")))
         .await
         .expect_err("no node is running");
-    assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
+    assert!(matches!(error.kind, ErrorKind::Unreachable(_)), "{error:?}");
     assert_eq!(error.outcome(), Some(WriteOutcome::NotApplied));
     assert!(error.is_unavailable());
-    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    assert!(
+        started_at.elapsed() < Duration::from_secs(3),
+        "{:?}",
+        started_at.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -171,13 +175,17 @@ async fn missing_quorum_fails_within_timeout() {
         node.set_mode(Mode::Rejecting(Reason::NoQuorum, Some(WriteOutcome::NotApplied)));
     }
     let client = client(&[&first, &second]);
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let error = with_timeout("an update", client.update(update("1")))
         .await
         .expect_err("there is no quorum");
     assert_eq!(error.reason(), Some(Reason::NoQuorum));
     assert_eq!(error.outcome(), Some(WriteOutcome::NotApplied));
-    assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+    assert!(
+        started_at.elapsed() < Duration::from_secs(4),
+        "{:?}",
+        started_at.elapsed()
+    );
     assert!(first.calls("update") > 1 && second.calls("update") > 1);
 }
 
@@ -188,7 +196,7 @@ async fn read_switches_from_unresponsive_node() {
     registry.put("web", "1");
     first.set_mode(Mode::Silent);
     let client = client(&[&first, &second]);
-    let read = with_timeout(
+    let result = with_timeout(
         "a read",
         client.get(v1::GetRequest {
             key: key("1"),
@@ -196,7 +204,7 @@ async fn read_switches_from_unresponsive_node() {
         }),
     )
     .await;
-    assert!(read.is_ok(), "{read:?}");
+    assert!(result.is_ok(), "{result:?}");
 }
 
 #[tokio::test]
@@ -214,21 +222,25 @@ async fn deadline_is_sent_and_kept() {
             .await
             .is_ok()
     );
-    let sent = first.last_call().and_then(|call| call.grpc_timeout);
-    let micros = sent
+    let header = first.last_call().and_then(|call| call.grpc_timeout);
+    let micros = header
         .as_deref()
         .and_then(|text| text.strip_suffix('u'))
         .and_then(|n| n.parse::<u64>().ok());
-    assert!(micros.is_some_and(|n| (1..=400_000).contains(&n)), "{sent:?}");
+    assert!(micros.is_some_and(|n| (1..=400_000).contains(&n)), "{header:?}");
 
     first.set_mode(Mode::Silent);
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let error = with_timeout("an update", client.update(update("1")))
         .await
         .expect_err("the node doesn't respond");
-    assert!(matches!(error, Error::Timeout { .. }), "{error:?}");
+    assert!(matches!(error.kind, ErrorKind::Timeout(_)), "{error:?}");
     assert_eq!(error.outcome(), Some(WriteOutcome::Unknown));
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+    assert!(
+        started_at.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        started_at.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -256,24 +268,24 @@ async fn list_restarts_after_its_pages_expire() {
     }
     node.page_size(3);
     let client = client(&[&node]);
-    let whole = with_timeout("a list", client.list_all(v1::ListRequest::default()))
+    let response = with_timeout("a list", client.list_all(v1::ListRequest::default()))
         .await
         .expect("the list succeeds");
-    assert_eq!(whole.instances.len(), 7);
-    assert_eq!(whole.next_page_token, "");
+    assert_eq!(response.instances.len(), 7);
+    assert_eq!(response.next_page_token, "");
     assert_eq!(node.calls("list"), 3);
 
     node.expire_pages(1);
-    let whole = with_timeout("a list", client.list_all(v1::ListRequest::default()))
+    let response = with_timeout("a list", client.list_all(v1::ListRequest::default()))
         .await
         .expect("the list succeeds");
-    assert_eq!(whole.instances.len(), 7);
+    assert_eq!(response.instances.len(), 7);
 
     node.expire_pages(usize::MAX);
     let error = with_timeout("a list", client.list_all(v1::ListRequest::default()))
         .await
         .expect_err("the pages expire");
-    assert!(matches!(error, Error::PagesExpired { .. }), "{error:?}");
+    assert!(matches!(error.kind, ErrorKind::PagesExpired(_)), "{error:?}");
 }
 
 #[tokio::test]
@@ -283,15 +295,15 @@ async fn unconfirmed_renewal_is_tried_on_each_node() {
     let lease = registry.grant(&v1::GrantLeaseRequest::default());
     first.set_mode(Mode::Unconfirmed);
     let client = client(&[&first, &second]);
-    let renewed = with_timeout("a renewal", client.renew(vec![lease.lease_id]))
+    let response = with_timeout("a renewal", client.renew(vec![lease.lease_id]))
         .await
         .expect("the node responds");
-    assert_eq!(renewed.results[0].outcome(), v1::renew_result::Outcome::Renewed);
+    assert_eq!(response.results[0].outcome(), v1::renew_result::Outcome::Renewed);
     second.set_mode(Mode::Unconfirmed);
-    let renewed = with_timeout("a renewal", client.renew(vec![lease.lease_id]))
+    let response = with_timeout("a renewal", client.renew(vec![lease.lease_id]))
         .await
         .expect("the node responds");
-    assert_eq!(renewed.results[0].outcome(), v1::renew_result::Outcome::Unconfirmed);
+    assert_eq!(response.results[0].outcome(), v1::renew_result::Outcome::Unconfirmed);
 }
 
 #[tokio::test]
@@ -302,8 +314,8 @@ async fn error_names_endpoint_that_is_not_grpc() {
         use std::io::Write as _;
         // Answer every attempt until the test ends.
         while let Ok((mut connection, _)) = listener.accept() {
-            let sent = connection.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
-            if sent.is_err() || connection.peer_addr().is_err() {
+            let result = connection.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
+            if result.is_err() || connection.peer_addr().is_err() {
                 break;
             }
         }

@@ -1,4 +1,4 @@
-//! Tests of how the client keeps leases alive: it switches nodes, registers again after the end of a lease, and informs
+//! Tests of how the client keeps leases alive: it switches nodes, registers again after a lease expires, and informs
 //! the application.
 
 use std::time::{Duration, Instant};
@@ -28,29 +28,29 @@ fn instance() -> v1::Instance {
     }
 }
 
-async fn registered(nodes: &[&Node]) -> Registration {
-    let started = with_timeout(
+async fn register(nodes: &[&Node]) -> Registration {
+    let result = with_timeout(
         "a registration",
         Registration::start(client(nodes), instance(), Some(TTL)),
     )
     .await;
-    started.expect("registered").0
+    result.expect("the instance is registered").0
 }
 
 #[tokio::test]
 async fn registration_renews_lease_until_closed() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
-    let registration = registered(&[&node]).await;
-    let known = registry.instance("web", "1").expect("registered");
-    assert!(known.incarnation > 0, "the library sets the incarnation");
+    let registration = register(&[&node]).await;
+    let record = registry.instance("web", "1").expect("the instance is registered");
+    assert!(record.incarnation > 0, "the library sets the incarnation");
     wait_until("three renewals", || node.calls("renewal") >= 3).await;
     assert!(registration.is_held());
     assert_eq!(node.calls("keep_alive"), 1, "all renewals use one stream");
-    let answer = with_timeout("closing", registration.close())
+    let response = with_timeout("closing", registration.close())
         .await
         .expect("the deregistration succeeds");
-    assert!(answer.existed);
+    assert!(response.existed);
     assert!(registry.instance("web", "1").is_none());
 }
 
@@ -58,7 +58,7 @@ async fn registration_renews_lease_until_closed() {
 async fn unconfirmed_renewal_switches_nodes() {
     let registry = Registry::new();
     let [first, second] = nodes(&registry);
-    let registration = registered(&[&first, &second]).await;
+    let registration = register(&[&first, &second]).await;
     first.set_mode(Mode::Unconfirmed);
     wait_until("renewals at the other node", || second.calls("renewal") >= 3).await;
     assert!(registration.is_held());
@@ -69,7 +69,7 @@ async fn unconfirmed_renewal_switches_nodes() {
 async fn keep_alive_leaves_unresponsive_node_before_expiry() {
     let registry = Registry::new();
     let [first, second] = nodes(&registry);
-    let registration = registered(&[&first, &second]).await;
+    let registration = register(&[&first, &second]).await;
     wait_until("a renewal", || first.calls("renewal") >= 1).await;
     first.set_mode(Mode::Silent);
     wait_until("renewals at the other node", || second.calls("renewal") >= 2).await;
@@ -81,7 +81,7 @@ async fn keep_alive_leaves_unresponsive_node_before_expiry() {
 async fn broken_keep_alive_reopens_at_another_node() {
     let registry = Registry::new();
     let [mut first, second] = nodes(&registry);
-    let registration = registered(&[&first, &second]).await;
+    let registration = register(&[&first, &second]).await;
     wait_until("a renewal", || first.calls("renewal") >= 1).await;
     first.stop();
     wait_until("renewals at the other node", || second.calls("renewal") >= 2).await;
@@ -93,11 +93,11 @@ async fn broken_keep_alive_reopens_at_another_node() {
 async fn expired_instance_keeps_incarnation_when_registered_again() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
-    let registration = registered(&[&node]).await;
-    let before = registry.instance("web", "1").expect("registered");
+    let registration = register(&[&node]).await;
+    let before = registry.instance("web", "1").expect("the instance is registered");
     registry.expire(before.lease_id);
     wait_until("the new registration", || registry.instance("web", "1").is_some()).await;
-    let after = registry.instance("web", "1").expect("registered");
+    let after = registry.instance("web", "1").expect("the instance is registered");
     assert_eq!(after.incarnation, before.incarnation);
     assert_ne!(after.lease_id, before.lease_id);
     wait_until("the confirmed registration", || registration.is_held()).await;
@@ -107,8 +107,8 @@ async fn expired_instance_keeps_incarnation_when_registered_again() {
 async fn instance_missing_from_lease_is_registered_again() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
-    let _registration = registered(&[&node]).await;
-    let before = registry.instance("web", "1").expect("registered");
+    let _registration = register(&[&node]).await;
+    let before = registry.instance("web", "1").expect("the instance is registered");
     registry.remove_instances(before.lease_id);
     wait_until("the new registration", || registry.instance("web", "1").is_some()).await;
 }
@@ -117,12 +117,12 @@ async fn instance_missing_from_lease_is_registered_again() {
 async fn loss_is_reported_before_lease_can_expire() {
     let registry = Registry::new();
     let [mut first, mut second] = nodes(&registry);
-    let mut registration = registered(&[&first, &second]).await;
+    let mut registration = register(&[&first, &second]).await;
     wait_until("a renewal", || first.calls("renewal") >= 1).await;
     first.stop();
     second.stop();
     // The last acknowledged renewal was sent before this moment.
-    let stopped = Instant::now();
+    let stopped_at = Instant::now();
     loop {
         if matches!(
             with_timeout("the state Lost", registration.changed()).await,
@@ -131,7 +131,7 @@ async fn loss_is_reported_before_lease_can_expire() {
             break;
         }
     }
-    assert!(stopped.elapsed() < TTL, "reported after {:?}", stopped.elapsed());
+    assert!(stopped_at.elapsed() < TTL, "reported after {:?}", stopped_at.elapsed());
     assert!(!registration.is_held());
 
     second.serve();
@@ -143,7 +143,7 @@ async fn loss_is_reported_before_lease_can_expire() {
 async fn fenced_registration_does_not_remove_successor() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
-    let mut registration = registered(&[&node]).await;
+    let mut registration = register(&[&node]).await;
     registry.replace_instance("web", "1");
     let error = loop {
         if let RegistrationState::Ended(error) = with_timeout("the end", registration.changed()).await {
@@ -151,10 +151,10 @@ async fn fenced_registration_does_not_remove_successor() {
         }
     };
     assert_eq!(error.reason(), Some(Reason::Fenced));
-    let answer = with_timeout("closing", registration.close())
+    let response = with_timeout("closing", registration.close())
         .await
         .expect("closing succeeds");
-    assert!(!answer.existed);
+    assert!(!response.existed);
     assert!(
         registry.instance("web", "1").is_some(),
         "the successor is still registered"
@@ -165,8 +165,8 @@ async fn fenced_registration_does_not_remove_successor() {
 async fn update_keeps_lease_and_incarnation() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
-    let registration = registered(&[&node]).await;
-    let before = registry.instance("web", "1").expect("registered");
+    let registration = register(&[&node]).await;
+    let before = registry.instance("web", "1").expect("the instance is registered");
     registration.update(|instance| {
         instance.set_status(v1::instance::Status::Draining);
         instance.incarnation = 0;
@@ -175,10 +175,10 @@ async fn update_keeps_lease_and_incarnation() {
     wait_until("the status DRAINING", || {
         registry
             .instance("web", "1")
-            .is_some_and(|now| now.status() == draining)
+            .is_some_and(|record| record.status() == draining)
     })
     .await;
-    let after = registry.instance("web", "1").expect("registered");
+    let after = registry.instance("web", "1").expect("the instance is registered");
     assert_eq!(
         (after.lease_id, after.incarnation),
         (before.lease_id, before.incarnation)
@@ -191,14 +191,15 @@ async fn registration_succeeds_once_cluster_is_available() {
     let [mut node] = nodes(&registry);
     node.stop();
     let mut registration = Registration::begin(client(&[&node]), instance(), Some(TTL));
-    let problem = loop {
-        if let RegistrationState::Registering { problem: Some(problem) } =
-            with_timeout("a first failure", registration.changed()).await
+    let error = loop {
+        if let RegistrationState::Registering {
+            last_error: Some(error),
+        } = with_timeout("a first failure", registration.changed()).await
         {
-            break problem;
+            break error;
         }
     };
-    assert!(problem.is_unavailable());
+    assert!(error.is_unavailable());
     node.serve();
     wait_until("the confirmed registration", || registration.is_held()).await;
 }
@@ -211,13 +212,13 @@ async fn registration_repeats_call_of_unknown_outcome_first() {
     let mut registration = Registration::begin(client(&[&node]), instance(), Some(TTL));
     while !matches!(
         with_timeout("a first failure", registration.changed()).await,
-        RegistrationState::Registering { problem: Some(_) }
+        RegistrationState::Registering { last_error: Some(_) }
     ) {}
     registration.update(|instance| instance.weight = Some(7));
     node.set_mode(Mode::Serving);
     wait_until("the registration of the change", || {
-        let known = registry.instance("web", "1");
-        known.is_some_and(|known| known.weight == Some(7)) && registration.is_held()
+        let record = registry.instance("web", "1");
+        record.is_some_and(|record| record.weight == Some(7)) && registration.is_held()
     })
     .await;
     let ids = node.request_ids();
@@ -232,7 +233,12 @@ async fn repeated_registration_is_held_only_if_its_lease_exists() {
     node.set_mode(Mode::UnknownOutcome);
     let mut registration = Registration::begin(client(&[&node]), instance(), Some(TTL));
     wait_until("the first attempt", || registry.instance("web", "1").is_some()).await;
-    registry.expire(registry.instance("web", "1").expect("registered").lease_id);
+    registry.expire(
+        registry
+            .instance("web", "1")
+            .expect("the instance is registered")
+            .lease_id,
+    );
     node.set_mode(Mode::Serving);
     while !matches!(
         with_timeout("the confirmed registration", registration.changed()).await,
@@ -250,14 +256,14 @@ async fn unregistered_instance_closes_quickly() {
     let [mut node] = nodes(&registry);
     node.stop();
     let registration = Registration::begin(client(&[&node]), instance(), Some(TTL));
-    let began = Instant::now();
-    let closed = with_timeout("closing", registration.close()).await;
+    let started_at = Instant::now();
+    let result = with_timeout("closing", registration.close()).await;
     // If an attempt was in flight, its outcome is unknown, and the client tries to deregister. That may take one
     // timeout.
     assert!(
-        began.elapsed() < Duration::from_secs(3),
-        "{:?}: {closed:?}",
-        began.elapsed()
+        started_at.elapsed() < Duration::from_secs(3),
+        "{:?}: {result:?}",
+        started_at.elapsed()
     );
 }
 
@@ -265,15 +271,19 @@ async fn unregistered_instance_closes_quickly() {
 async fn rejected_registration_returns_reason() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
-    let mut nowhere = instance();
-    nowhere.address.clear();
-    let started = with_timeout("a registration", Registration::start(client(&[&node]), nowhere, None)).await;
-    let error = started.map(|_| ()).expect_err("the request is rejected");
+    let mut invalid_instance = instance();
+    invalid_instance.address.clear();
+    let result = with_timeout(
+        "a registration",
+        Registration::start(client(&[&node]), invalid_instance, None),
+    )
+    .await;
+    let error = result.map(|_| ()).expect_err("the request is rejected");
     assert_eq!(error.reason(), Some(Reason::InvalidField));
 }
 
 #[tokio::test]
-async fn keep_alive_reports_end_of_lease() {
+async fn keep_alive_reports_revoked_lease() {
     let registry = Registry::new();
     let [first, second] = nodes(&registry);
     let lease = registry.grant(&v1::GrantLeaseRequest {
@@ -281,25 +291,25 @@ async fn keep_alive_reports_end_of_lease() {
         ttl: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
         ..Default::default()
     });
-    let mut kept = KeepAlive::start(client(&[&first, &second]), lease.lease_id, TTL);
-    let event = with_timeout("a renewal", kept.next()).await;
+    let mut keep_alive = KeepAlive::start(client(&[&first, &second]), lease.lease_id, TTL);
+    let event = with_timeout("a renewal", keep_alive.next()).await;
     assert!(matches!(event, Some(KeepAliveEvent::Renewed { .. })), "{event:?}");
     first.set_mode(Mode::Unconfirmed);
-    let hop = loop {
-        match with_timeout("a change of nodes", kept.next()).await {
+    let error = loop {
+        match with_timeout("a change of nodes", keep_alive.next()).await {
             Some(KeepAliveEvent::NodeFailed(error)) => break error,
             Some(KeepAliveEvent::Renewed { .. }) => {}
             other => panic!("{other:?}"),
         }
     };
-    assert!(hop.to_string().contains("could not be confirmed"), "{hop}");
+    assert!(error.to_string().contains("could not be confirmed"), "{error}");
     registry.revoke(lease.lease_id);
     loop {
-        match with_timeout("the end", kept.next()).await {
+        match with_timeout("the end", keep_alive.next()).await {
             Some(KeepAliveEvent::Gone) => break,
             Some(KeepAliveEvent::Renewed { .. } | KeepAliveEvent::NodeFailed(_)) => {}
             other => panic!("{other:?}"),
         }
     }
-    assert!(with_timeout("the end of the events", kept.next()).await.is_none());
+    assert!(with_timeout("the end of the events", keep_alive.next()).await.is_none());
 }

@@ -23,13 +23,21 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts `N` nodes that share one registry.
 fn nodes<const N: usize>(registry: &Registry) -> [Node; N] {
-    std::array::from_fn(|at| Node::start(&format!("n{}", at + 1), registry))
+    std::array::from_fn(|index| Node::start(&format!("n{}", index + 1), registry))
+}
+
+/// Starts one node, and returns it with its registry and its endpoint.
+fn one_node() -> (Registry, Node, String) {
+    let registry = Registry::new();
+    let [node] = nodes(&registry);
+    let endpoint = endpoints(&[&node]);
+    (registry, node, endpoint)
 }
 
 /// Returns the nodes' addresses in the format of `--endpoints`.
 fn endpoints(nodes: &[&Node]) -> String {
-    let texts: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
-    texts.join(",")
+    let addresses: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
+    addresses.join(",")
 }
 
 /// Returns a client with short timeouts that calls the first node first.
@@ -45,18 +53,26 @@ fn client(nodes: &[&Node]) -> Client {
 }
 
 /// Waits until a condition holds.
-async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let began = std::time::Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < TIMEOUT, "timed out waiting for: {what}");
+async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let started_at = std::time::Instant::now();
+    while !condition() {
+        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
+/// Like [`wait_until`], for tests without a runtime.
+fn block_until(description: &str, condition: impl FnMut() -> bool) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+    runtime
+        .expect("the runtime starts")
+        .block_on(wait_until(description, condition));
+}
+
 /// Returns the future's result. Fails if that takes too long.
-async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(value) => value,
-        Err(_) => panic!("timed out waiting for: {what}"),
+        Err(_) => panic!("timed out waiting for: {description}"),
     }
 }

@@ -21,7 +21,7 @@ use roster::wire::{
         leases_server::{Leases, LeasesServer},
         registry_server::{Registry as RegistryService, RegistryServer},
     },
-    v1::{self, renew_result::Outcome as Renewed, watch_request::Start, watch_response::Kind},
+    v1::{self, renew_result::Outcome, watch_request::Start, watch_response::Kind},
 };
 use tokio::{net::TcpListener, runtime::Runtime, sync::mpsc};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -68,7 +68,7 @@ struct NodeService {
     watches: Arc<Mutex<WatchScript>>,
     calls: Arc<Mutex<Vec<Call>>>,
     request_ids: Arc<Mutex<Vec<String>>>,
-    registered: Arc<Mutex<BTreeMap<String, v1::RegisterResponse>>>,
+    register_responses: Arc<Mutex<BTreeMap<String, v1::RegisterResponse>>>,
     page_size: Arc<AtomicUsize>,
     expire_pages: Arc<AtomicUsize>,
     members: Arc<Mutex<Vec<v1::Member>>>,
@@ -84,7 +84,7 @@ pub(crate) struct Call {
 /// A running node. It stops like a killed process when it is dropped.
 pub(crate) struct Node {
     pub(crate) address: SocketAddr,
-    served: NodeService,
+    service: NodeService,
     runtime: Option<Runtime>,
 }
 
@@ -93,28 +93,28 @@ fn to_server_type<T: Message + Default>(message: &impl Message) -> T {
     T::decode(message.encode_to_vec().as_slice()).expect("both types have the same wire format")
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Node {
     /// Starts a node. It keeps its port when it is stopped.
     pub(crate) fn start(name: &str, registry: &Registry) -> Self {
-        let served = NodeService {
+        let service = NodeService {
             name: name.into(),
             registry: registry.clone(),
             mode: Arc::new(Mutex::new(Mode::Serving)),
             watches: Arc::default(),
             calls: Arc::default(),
             request_ids: Arc::default(),
-            registered: Arc::default(),
+            register_responses: Arc::default(),
             page_size: Arc::new(AtomicUsize::new(500)),
             expire_pages: Arc::default(),
             members: Arc::default(),
         };
         let mut node = Self {
             address: free_address(),
-            served,
+            service,
             runtime: None,
         };
         node.serve();
@@ -130,7 +130,7 @@ impl Node {
             .expect("the runtime starts");
         let std_listener = bind_with_retry(self.address);
         self.address = std_listener.local_addr().expect("the listener is bound");
-        let served = self.served.clone();
+        let service = self.service.clone();
         runtime.spawn(async move {
             let listener = TcpListener::from_std(std_listener).expect("the listener can be configured");
             let (health, health_service) = tonic_health::server::health_reporter();
@@ -142,9 +142,9 @@ impl Node {
                 .await;
             Server::builder()
                 .add_service(health_service)
-                .add_service(RegistryServer::new(served.clone()))
-                .add_service(LeasesServer::new(served.clone()))
-                .add_service(ClusterServer::new(served))
+                .add_service(RegistryServer::new(service.clone()))
+                .add_service(LeasesServer::new(service.clone()))
+                .add_service(ClusterServer::new(service))
                 .serve_with_incoming(TcpListenerStream::new(listener))
                 .await
                 .expect("the server runs until it is stopped");
@@ -156,43 +156,43 @@ impl Node {
     pub(crate) fn stop(&mut self) {
         let Some(runtime) = self.runtime.take() else { return };
         // Use another thread, because an async test must not block on a runtime.
-        let stopped = std::thread::spawn(move || runtime.shutdown_timeout(Duration::from_secs(5)));
-        stopped.join().expect("the runtime stops");
+        let thread = std::thread::spawn(move || runtime.shutdown_timeout(Duration::from_secs(5)));
+        thread.join().expect("the runtime stops");
     }
 
     pub(crate) fn set_mode(&self, mode: Mode) {
-        *locked(&self.served.mode) = mode;
+        *lock(&self.service.mode) = mode;
     }
 
     pub(crate) fn set_watch_script(&self, script: WatchScript) {
-        *locked(&self.served.watches) = script;
+        *lock(&self.service.watches) = script;
     }
 
     pub(crate) fn set_members(&self, members: Vec<v1::Member>) {
-        *locked(&self.served.members) = members;
+        *lock(&self.service.members) = members;
     }
 
     pub(crate) fn page_size(&self, size: usize) {
-        self.served.page_size.store(size, Ordering::SeqCst);
+        self.service.page_size.store(size, Ordering::SeqCst);
     }
 
     /// Lets the next `count` requests for later pages fail with PAGE_EXPIRED.
     pub(crate) fn expire_pages(&self, count: usize) {
-        self.served.expire_pages.store(count, Ordering::SeqCst);
+        self.service.expire_pages.store(count, Ordering::SeqCst);
     }
 
     pub(crate) fn calls(&self, method: &str) -> usize {
-        let calls = locked(&self.served.calls);
+        let calls = lock(&self.service.calls);
         calls.iter().filter(|call| call.method == method).count()
     }
 
     /// Returns the `request_id` of each Register and Update, in the order in which they came.
     pub(crate) fn request_ids(&self) -> Vec<String> {
-        locked(&self.served.request_ids).clone()
+        lock(&self.service.request_ids).clone()
     }
 
     pub(crate) fn last_call(&self) -> Option<Call> {
-        locked(&self.served.calls).last().cloned()
+        lock(&self.service.calls).last().cloned()
     }
 }
 
@@ -204,14 +204,14 @@ impl Drop for Node {
 
 /// Listens on an address. A port may not be free immediately after its last use.
 fn bind_with_retry(address: SocketAddr) -> std::net::TcpListener {
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     loop {
         match std::net::TcpListener::bind(address) {
             Ok(listener) => {
                 listener.set_nonblocking(true).expect("the listener can be configured");
                 return listener;
             }
-            Err(error) => assert!(began.elapsed() < Duration::from_secs(10), "{address}: {error}"),
+            Err(error) => assert!(started_at.elapsed() < Duration::from_secs(10), "{address}: {error}"),
         }
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -225,8 +225,8 @@ impl NodeService {
             .get("grpc-timeout")
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        locked(&self.calls).push(Call { method, grpc_timeout });
-        let mode = locked(&self.mode).clone();
+        lock(&self.calls).push(Call { method, grpc_timeout });
+        let mode = lock(&self.mode).clone();
         match mode {
             Mode::Serving | Mode::UnknownOutcome | Mode::Unconfirmed => Ok(()),
             Mode::Rejecting(reason, outcome) => Err(ApiError {
@@ -239,15 +239,15 @@ impl NodeService {
     }
 
     /// Returns the response to a write, or an error if the mode is `UnknownOutcome`.
-    fn finish_write<T>(&self, answer: T) -> Result<Response<T>, Status> {
-        if *locked(&self.mode) == Mode::UnknownOutcome {
+    fn finish_write<T>(&self, response: T) -> Result<Response<T>, Status> {
+        if *lock(&self.mode) == Mode::UnknownOutcome {
             return Err(ApiError {
                 outcome: Some(WriteOutcome::Unknown),
                 ..ApiError::new(Reason::LeaderChanged, "the leader has changed")
             }
             .into_status());
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     fn header(&self) -> Option<v1::Header> {
@@ -257,34 +257,34 @@ impl NodeService {
         })
     }
 
-    fn renewed(&self) -> Renewed {
-        if *locked(&self.mode) == Mode::Unconfirmed {
-            Renewed::Unconfirmed
+    fn renewal_outcome(&self) -> Outcome {
+        if *lock(&self.mode) == Mode::Unconfirmed {
+            Outcome::Unconfirmed
         } else {
-            Renewed::Renewed
+            Outcome::Renewed
         }
     }
 
     fn page<T: Clone>(&self, items: &[T], token: &str) -> Result<(Vec<T>, String), Status> {
-        let begin = if token.is_empty() {
+        let start = if token.is_empty() {
             0
         } else {
-            let left = self.expire_pages.load(Ordering::SeqCst);
-            if left > 0 {
-                self.expire_pages.store(left - 1, Ordering::SeqCst);
+            let remaining = self.expire_pages.load(Ordering::SeqCst);
+            if remaining > 0 {
+                self.expire_pages.store(remaining - 1, Ordering::SeqCst);
                 return Err(rejection(Reason::PageExpired, "the page has expired"));
             }
             token
                 .parse::<usize>()
                 .map_err(|_| invalid("page_token", "invalid page token"))?
         };
-        let end = items.len().min(begin + self.page_size.load(Ordering::SeqCst));
+        let end = items.len().min(start + self.page_size.load(Ordering::SeqCst));
         let next = if end < items.len() {
             end.to_string()
         } else {
             String::new()
         };
-        Ok((items[begin.min(end)..end].to_vec(), next))
+        Ok((items[start.min(end)..end].to_vec(), next))
     }
 }
 
@@ -295,15 +295,15 @@ impl RegistryService for NodeService {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<raw::RegisterResponse>, Status> {
         self.begin_call("register", &request).await?;
         let id = request.get_ref().request_id.clone();
-        locked(&self.request_ids).push(id.clone());
+        lock(&self.request_ids).push(id.clone());
         // A repeated attempt receives the first outcome.
-        let first = locked(&self.registered).get(&id).cloned();
-        let answer = match first {
-            Some(answer) => answer,
+        let first = lock(&self.register_responses).get(&id).cloned();
+        let response = match first {
+            Some(response) => response,
             None => self.registry.register(request.into_inner())?,
         };
-        locked(&self.registered).insert(id, answer.clone());
-        self.finish_write(to_server_type(&answer))
+        lock(&self.register_responses).insert(id, response.clone());
+        self.finish_write(to_server_type(&response))
     }
 
     async fn batch_register(
@@ -316,9 +316,9 @@ impl RegistryService for NodeService {
 
     async fn update(&self, request: Request<v1::UpdateRequest>) -> Result<Response<raw::UpdateResponse>, Status> {
         self.begin_call("update", &request).await?;
-        locked(&self.request_ids).push(request.get_ref().request_id.clone());
-        let answer = self.registry.update(request.into_inner())?;
-        self.finish_write(to_server_type(&answer))
+        lock(&self.request_ids).push(request.get_ref().request_id.clone());
+        let response = self.registry.update(request.into_inner())?;
+        self.finish_write(to_server_type(&response))
     }
 
     async fn deregister(
@@ -326,8 +326,8 @@ impl RegistryService for NodeService {
         request: Request<v1::DeregisterRequest>,
     ) -> Result<Response<v1::DeregisterResponse>, Status> {
         self.begin_call("deregister", &request).await?;
-        let answer = self.registry.deregister(request.get_ref())?;
-        self.finish_write(answer)
+        let response = self.registry.deregister(request.get_ref())?;
+        self.finish_write(response)
     }
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<raw::GetResponse>, Status> {
@@ -393,9 +393,9 @@ impl RegistryService for NodeService {
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         self.begin_call("watch", &request).await?;
         let request = request.into_inner();
-        let (sender, receiver) = mpsc::channel(16);
-        tokio::spawn(self.clone().send_watch(request, sender));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        let (tx, rx) = mpsc::channel(16);
+        tokio::spawn(self.clone().send_watch(request, tx));
+        Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
 
     type WatchManyStream = ResponseStream<raw::SharedWatchResponse>;
@@ -409,49 +409,42 @@ impl RegistryService for NodeService {
 }
 
 impl NodeService {
-    async fn send_watch(
-        self,
-        request: v1::WatchRequest,
-        sender: mpsc::Sender<Result<raw::SharedWatchResponse, Status>>,
-    ) {
+    async fn send_watch(self, request: v1::WatchRequest, tx: mpsc::Sender<Result<raw::SharedWatchResponse, Status>>) {
         let selector = request.selector.clone().unwrap_or_default();
         let interval = request
             .progress_interval
             .and_then(roster::wire::time::duration_from_proto);
         let interval = interval.unwrap_or(Duration::from_secs(2));
-        let mut changed = self.registry.subscribe();
-        let mut sent = 0;
+        let mut revisions = self.registry.subscribe();
+        let mut sent_count = 0;
         let mut first = self.first_step(&request, &selector);
         let mut position = first.last().and_then(|last| last.position.clone()).unwrap_or_default();
         loop {
             for message in first.drain(..) {
-                let script = locked(&self.watches).clone();
+                let script = lock(&self.watches).clone();
                 if let Some((count, reason)) = script.cancel_after
-                    && sent >= count
+                    && sent_count >= count
                 {
-                    let canceled = v1::WatchResponse {
-                        kind: Kind::Canceled.into(),
-                        status: Some(ApiError::new(reason, "set by the test").into_proto()),
-                        ..Default::default()
-                    };
-                    let told = sender.send(Ok(to_server_type(&canceled))).await;
-                    return drop(told);
-                }
-                if script.break_after.is_some_and(|count| sent >= count) {
-                    let told = sender.send(Err(Status::unavailable("broken by the test"))).await;
-                    return drop(told);
-                }
-                if sender.send(Ok(to_server_type(&message))).await.is_err() {
+                    tx.send(Err(ApiError::new(reason, "set by the test").into_status()))
+                        .await
+                        .ok();
                     return;
                 }
-                sent += 1;
+                if script.break_after.is_some_and(|count| sent_count >= count) {
+                    tx.send(Err(Status::unavailable("broken by the test"))).await.ok();
+                    return;
+                }
+                if tx.send(Ok(to_server_type(&message))).await.is_err() {
+                    return;
+                }
+                sent_count += 1;
             }
-            let waited = tokio::time::timeout(interval, changed.changed()).await;
-            let script = locked(&self.watches).clone();
+            let result = tokio::time::timeout(interval, revisions.changed()).await;
+            let script = lock(&self.watches).clone();
             first = self.later_step(position.revision, &selector, script.split);
             if let Some(last) = first.last() {
                 position = last.position.clone().unwrap_or_default();
-            } else if waited.is_err() && !script.quiet {
+            } else if result.is_err() && !script.quiet {
                 first = vec![v1::WatchResponse {
                     header: self.header(),
                     kind: Kind::Progress.into(),
@@ -459,14 +452,14 @@ impl NodeService {
                     ..Default::default()
                 }];
             }
-            if waited.is_err() && sender.is_closed() {
+            if result.is_err() && tx.is_closed() {
                 return;
             }
         }
     }
 
     fn first_step(&self, request: &v1::WatchRequest, selector: &v1::Selector) -> Vec<v1::WatchResponse> {
-        let split = locked(&self.watches).split;
+        let split = lock(&self.watches).split;
         let reset = match &request.start {
             Some(Start::After(after)) => {
                 let compacted = self.registry.state().compacted;
@@ -527,8 +520,8 @@ impl NodeService {
             vec![changes]
         };
         let count = groups.len();
-        let messages = groups.into_iter().enumerate().map(|(at, changes)| {
-            let last = at + 1 == count;
+        let messages = groups.into_iter().enumerate().map(|(index, changes)| {
+            let last = index + 1 == count;
             v1::WatchResponse {
                 header: self.header(),
                 kind: kind.into(),
@@ -577,11 +570,11 @@ impl Leases for NodeService {
         let Some(lease) = state.leases.get(&lease_id).copied() else {
             return Err(rejection(Reason::LeaseNotFound, "lease not found"));
         };
-        let held = state
+        let records = state
             .instances
             .values()
             .filter(|instance| instance.lease_id == lease_id);
-        let instances: Vec<_> = held.filter_map(|instance| instance.key.clone()).collect();
+        let instances: Vec<_> = records.filter_map(|instance| instance.key.clone()).collect();
         drop(state);
         Ok(Response::new(v1::GetLeaseResponse {
             header: self.header(),
@@ -606,8 +599,8 @@ impl Leases for NodeService {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<raw::RenewResponse>, Status> {
         self.begin_call("renew", &request).await?;
-        let answer = self.registry.renew(request.get_ref(), self.renewed());
-        Ok(Response::new(to_server_type(&answer)))
+        let response = self.registry.renew(request.get_ref(), self.renewal_outcome());
+        Ok(Response::new(to_server_type(&response)))
     }
 
     type KeepAliveStream = ResponseStream<raw::RenewResponse>;
@@ -618,26 +611,26 @@ impl Leases for NodeService {
     ) -> Result<Response<Self::KeepAliveStream>, Status> {
         self.begin_call("keep_alive", &request).await?;
         let mut requests = request.into_inner();
-        let (sender, receiver) = mpsc::channel(4);
+        let (tx, rx) = mpsc::channel(4);
         let node = self.clone();
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
-                locked(&node.calls).push(Call {
+                lock(&node.calls).push(Call {
                     method: "renewal",
                     grpc_timeout: None,
                 });
-                let mode = locked(&node.mode).clone();
-                let answer = match mode {
+                let mode = lock(&node.mode).clone();
+                let response = match mode {
                     Mode::Silent => continue,
                     Mode::Rejecting(reason, _) => Err(rejection(reason, "set by the test")),
-                    _ => Ok(to_server_type(&node.registry.renew(&request, node.renewed()))),
+                    _ => Ok(to_server_type(&node.registry.renew(&request, node.renewal_outcome()))),
                 };
-                if sender.send(answer).await.is_err() {
+                if tx.send(response).await.is_err() {
                     return;
                 }
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
 }
 
@@ -665,7 +658,7 @@ impl Cluster for NodeService {
         self.begin_call("list_members", &request).await?;
         Ok(Response::new(v1::ListMembersResponse {
             header: self.header(),
-            members: locked(&self.members).clone(),
+            members: lock(&self.members).clone(),
         }))
     }
 

@@ -97,9 +97,9 @@ impl Registry {
         self.state().instances.get(&key).cloned()
     }
 
-    /// Ends a lease and removes its instances.
+    /// Expires a lease and removes its instances.
     pub(crate) fn expire(&self, lease_id: i64) -> i32 {
-        let removed = self.state().end(lease_id, change::Reason::Expired);
+        let removed = self.state().remove_lease(lease_id, change::Reason::Expired);
         self.publish();
         removed
     }
@@ -186,7 +186,7 @@ impl Registry {
             if let Some(instance) = &instance {
                 state.leases.remove(&instance.lease_id);
                 let key = instance.key.clone().unwrap_or_default();
-                state.removed(key, change::Reason::Deregistered);
+                state.record_removal(key, change::Reason::Deregistered);
             }
             instance.is_some()
         };
@@ -214,7 +214,7 @@ impl Registry {
             for key in &request.remove_metadata {
                 instance.metadata.remove(key);
             }
-            state.changed(map_key, instance)
+            state.record_put(map_key, instance)
         };
         self.publish();
         Ok(v1::UpdateResponse {
@@ -232,7 +232,7 @@ impl Registry {
 
     pub(crate) fn revoke(&self, lease_id: i64) -> (bool, i32) {
         let existed = self.state().leases.contains_key(&lease_id);
-        let removed = self.state().end(lease_id, change::Reason::Revoked);
+        let removed = self.state().remove_lease(lease_id, change::Reason::Revoked);
         self.publish();
         (existed, removed)
     }
@@ -249,7 +249,7 @@ impl Registry {
                 lease_id,
                 outcome: outcome.into(),
                 ttl: lease.and_then(|lease| lease.ttl),
-                instances: state.held_by(lease_id),
+                instances: state.instance_count(lease_id),
             }
         });
         v1::RenewResponse {
@@ -304,33 +304,33 @@ fn ttl_of(hold: Hold) -> Option<prost_types::Duration> {
 
 impl State {
     fn register(&mut self, map_key: Key, mut instance: v1::Instance, hold: Option<Hold>) -> v1::RegisterResponse {
-        let known = self.instances.get(&map_key).cloned();
+        let existing = self.instances.get(&map_key).cloned();
         if instance.status == 0 {
             instance.set_status(v1::instance::Status::Up);
         }
         instance.weight = Some(instance.weight.unwrap_or(100));
-        let same_life = known
+        let same_incarnation = existing
             .as_ref()
-            .is_some_and(|known| known.incarnation == instance.incarnation);
+            .is_some_and(|existing| existing.incarnation == instance.incarnation);
         instance.lease_id = match hold {
             Some(Hold::Permanent(_)) => 0,
             Some(Hold::LeaseId(lease_id)) => lease_id,
-            Some(Hold::OwnLease(_)) | None => match &known {
-                Some(known) if same_life && self.leases.contains_key(&known.lease_id) => known.lease_id,
+            Some(Hold::OwnLease(_)) | None => match &existing {
+                Some(existing) if same_incarnation && self.leases.contains_key(&existing.lease_id) => existing.lease_id,
                 _ => self.grant(hold.and_then(ttl_of), true),
             },
         };
         instance.ttl = self.leases.get(&instance.lease_id).and_then(|lease| lease.ttl);
         self.fences.insert(map_key.clone(), instance.incarnation);
-        let outcome = match &known {
+        let outcome = match &existing {
             None => Outcome::Created,
-            Some(known) => {
-                instance.create_revision = known.create_revision;
-                instance.mod_revision = known.mod_revision;
-                instance.registered_at = known.registered_at;
-                if *known == instance {
+            Some(existing) => {
+                instance.create_revision = existing.create_revision;
+                instance.mod_revision = existing.mod_revision;
+                instance.registered_at = existing.registered_at;
+                if *existing == instance {
                     Outcome::Unchanged
-                } else if known.lease_id == instance.lease_id {
+                } else if existing.lease_id == instance.lease_id {
                     Outcome::Changed
                 } else {
                     Outcome::TookOver
@@ -338,7 +338,7 @@ impl State {
             }
         };
         if outcome != Outcome::Unchanged {
-            instance = self.changed(map_key, instance);
+            instance = self.record_put(map_key, instance);
         }
         v1::RegisterResponse {
             header: None,
@@ -348,7 +348,7 @@ impl State {
         }
     }
 
-    fn changed(&mut self, map_key: Key, mut instance: v1::Instance) -> v1::Instance {
+    fn record_put(&mut self, map_key: Key, mut instance: v1::Instance) -> v1::Instance {
         self.revision += 1;
         instance.mod_revision = self.revision;
         if instance.create_revision == 0 {
@@ -364,7 +364,7 @@ impl State {
         instance
     }
 
-    fn removed(&mut self, key: v1::InstanceKey, reason: change::Reason) {
+    fn record_removal(&mut self, key: v1::InstanceKey, reason: change::Reason) {
         self.revision += 1;
         self.history.push(v1::Change {
             kind: change::Kind::Remove.into(),
@@ -389,24 +389,24 @@ impl State {
         self.next_lease
     }
 
-    pub(crate) fn held_by(&self, lease_id: i64) -> i32 {
-        let held = self.instances.values().filter(|instance| instance.lease_id == lease_id);
-        i32::try_from(held.count()).unwrap_or(i32::MAX)
+    pub(crate) fn instance_count(&self, lease_id: i64) -> i32 {
+        let instances = self.instances.values().filter(|instance| instance.lease_id == lease_id);
+        i32::try_from(instances.count()).unwrap_or(i32::MAX)
     }
 
-    fn end(&mut self, lease_id: i64, reason: change::Reason) -> i32 {
+    fn remove_lease(&mut self, lease_id: i64, reason: change::Reason) -> i32 {
         self.leases.remove(&lease_id);
-        let ended: Vec<Key> = self
+        let keys: Vec<Key> = self
             .instances
             .iter()
             .filter(|(_, instance)| instance.lease_id == lease_id)
             .map(|(map_key, _)| map_key.clone())
             .collect();
-        for map_key in &ended {
+        for map_key in &keys {
             if let Some(instance) = self.instances.remove(map_key) {
-                self.removed(instance.key.unwrap_or_default(), reason);
+                self.record_removal(instance.key.unwrap_or_default(), reason);
             }
         }
-        i32::try_from(ended.len()).unwrap_or(i32::MAX)
+        i32::try_from(keys.len()).unwrap_or(i32::MAX)
     }
 }

@@ -29,16 +29,16 @@ impl CommandOutput {
         serde_json::from_str(&self.out).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    pub(crate) fn succeeded(self) -> Self {
+    pub(crate) fn assert_success(self) -> Self {
         assert_eq!(self.code, Some(0), "{self:?}");
         self
     }
 }
 
-fn command(endpoints: &str, words: &[&str]) -> Command {
+fn command(endpoints: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));
     command
-        .args(words)
+        .args(args)
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
         .env("ROSTER_ENDPOINTS", endpoints)
@@ -49,8 +49,8 @@ fn command(endpoints: &str, words: &[&str]) -> Command {
 }
 
 /// Runs a command until it exits.
-pub(crate) fn roster(endpoints: &str, words: &[&str]) -> CommandOutput {
-    RunningCommand::start(endpoints, words).wait()
+pub(crate) fn roster(endpoints: &str, args: &[&str]) -> CommandOutput {
+    RunningCommand::start(endpoints, args).wait()
 }
 
 /// A running command. It is killed when it is dropped.
@@ -58,37 +58,40 @@ pub(crate) struct RunningCommand {
     child: Child,
     out: Option<std::thread::JoinHandle<()>>,
     err: Option<std::thread::JoinHandle<()>>,
-    seen: std::sync::Arc<std::sync::Mutex<(String, String)>>,
+    output: std::sync::Arc<std::sync::Mutex<(String, String)>>,
 }
 
 impl RunningCommand {
-    pub(crate) fn start(endpoints: &str, words: &[&str]) -> Self {
-        let mut child = command(endpoints, words).spawn().expect("the binary can be started");
-        let seen = std::sync::Arc::<std::sync::Mutex<(String, String)>>::default();
+    pub(crate) fn start(endpoints: &str, args: &[&str]) -> Self {
+        let mut child = command(endpoints, args).spawn().expect("the binary can be started");
+        let output = std::sync::Arc::<std::sync::Mutex<(String, String)>>::default();
         let (stdout, stderr) = (child.stdout.take().expect("piped"), child.stderr.take().expect("piped"));
-        let out = follow(stdout, seen.clone(), |seen| &mut seen.0);
-        let err = follow(stderr, seen.clone(), |seen| &mut seen.1);
+        let out = capture(stdout, output.clone(), |output| &mut output.0);
+        let err = capture(stderr, output.clone(), |output| &mut output.1);
         Self {
             child,
             out: Some(out),
             err: Some(err),
-            seen,
+            output,
         }
     }
 
     pub(crate) fn output(&self) -> (String, String) {
-        self.seen.lock().expect("the lock isn't poisoned").clone()
+        self.output.lock().expect("the lock isn't poisoned").clone()
     }
 
     /// Waits until standard output or standard error contains a text.
     pub(crate) fn wait_for_output(&self, text: &str) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let seen = self.output();
-            if seen.0.contains(text) || seen.1.contains(text) {
+            let output = self.output();
+            if output.0.contains(text) || output.1.contains(text) {
                 return;
             }
-            assert!(began.elapsed() < TIMEOUT, "timed out waiting for {text:?}: {seen:?}");
+            assert!(
+                started_at.elapsed() < TIMEOUT,
+                "timed out waiting for {text:?}: {output:?}"
+            );
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -103,12 +106,12 @@ impl RunningCommand {
 
     /// Waits until the command exits.
     pub(crate) fn wait(mut self) -> CommandOutput {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let status = loop {
             match self.child.try_wait().expect("the process can be waited for") {
                 Some(status) => break status,
                 None => assert!(
-                    began.elapsed() < TIMEOUT,
+                    started_at.elapsed() < TIMEOUT,
                     "the command is still running: {:?}",
                     self.output()
                 ),
@@ -130,31 +133,31 @@ impl RunningCommand {
 impl Drop for RunningCommand {
     fn drop(&mut self) {
         // This fails if the command has already exited, which is fine.
-        let _ended = self.child.kill();
-        let _reaped = self.child.wait();
+        self.child.kill().ok();
+        self.child.wait().ok();
     }
 }
 
-fn follow(
-    mut from: impl std::io::Read + Send + 'static,
-    seen: std::sync::Arc<std::sync::Mutex<(String, String)>>,
+fn capture(
+    mut reader: impl std::io::Read + Send + 'static,
+    output: std::sync::Arc<std::sync::Mutex<(String, String)>>,
     part: fn(&mut (String, String)) -> &mut String,
 ) -> std::thread::JoinHandle<()> {
     std::thread::spawn(move || {
         let mut bytes = [0; 4_096];
-        while let Ok(count) = from.read(&mut bytes) {
+        while let Ok(count) = reader.read(&mut bytes) {
             if count == 0 {
                 break;
             }
             let text = String::from_utf8_lossy(&bytes[..count]).into_owned();
-            part(&mut seen.lock().expect("the lock isn't poisoned")).push_str(&text);
+            part(&mut output.lock().expect("the lock isn't poisoned")).push_str(&text);
         }
     })
 }
 
 /// Runs a command, reads the first line of its output, and closes the pipe.
-pub(crate) fn run_with_closed_pipe(endpoints: &str, words: &[&str], then: impl FnOnce()) -> CommandOutput {
-    let mut child = command(endpoints, words).spawn().expect("the binary can be started");
+pub(crate) fn run_with_closed_pipe(endpoints: &str, args: &[&str], after_close: impl FnOnce()) -> CommandOutput {
+    let mut child = command(endpoints, args).spawn().expect("the binary can be started");
     let mut stdout = child.stdout.take().expect("piped");
     let mut line = Vec::new();
     let mut byte = [0; 1];
@@ -165,12 +168,12 @@ pub(crate) fn run_with_closed_pipe(endpoints: &str, words: &[&str], then: impl F
         }
     }
     drop(stdout);
-    then();
-    let began = Instant::now();
+    after_close();
+    let started_at = Instant::now();
     let status = loop {
         match child.try_wait().expect("the process can be waited for") {
             Some(status) => break status,
-            None if began.elapsed() > TIMEOUT => {
+            None if started_at.elapsed() > TIMEOUT => {
                 child.kill().expect("the process is running");
                 panic!("the command continues although the pipe is closed");
             }

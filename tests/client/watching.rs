@@ -1,13 +1,13 @@
 //! Tests of watches that continue at another node: no change is missing or repeated, and no step is shown in part.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use roster::wire::{
     error::Reason,
     time::duration_to_proto,
     v1::{self, selector::Scope, watch_request::Start},
 };
-use roster_client::{Error, WatchEvent, Watcher};
+use roster_client::{ErrorKind, WatchEvent, Watcher};
 
 use crate::{
     client,
@@ -17,7 +17,7 @@ use crate::{
     with_timeout,
 };
 
-fn all(start: Option<Start>) -> v1::WatchRequest {
+fn watch_all(start: Option<Start>) -> v1::WatchRequest {
     v1::WatchRequest {
         selector: Some(v1::Selector {
             scope: Some(Scope::AllServices(true)),
@@ -30,7 +30,7 @@ fn all(start: Option<Start>) -> v1::WatchRequest {
 }
 
 fn watcher(nodes: &[&Node], start: Option<Start>) -> Watcher {
-    Watcher::new(client(nodes), all(start))
+    Watcher::new(client(nodes), watch_all(start))
 }
 
 fn ids(watcher: &Watcher) -> Vec<String> {
@@ -42,14 +42,14 @@ fn ids(watcher: &Watcher) -> Vec<String> {
 
 /// Returns the next step, and the events before it.
 async fn step(watcher: &mut Watcher) -> (roster_client::Step, Vec<WatchEvent>) {
-    let mut before = Vec::new();
+    let mut events = Vec::new();
     loop {
         match with_timeout("a step", watcher.next())
             .await
             .expect("the watch continues")
         {
-            WatchEvent::Step(step) => return (step, before),
-            other => before.push(other),
+            WatchEvent::Step(step) => return (step, events),
+            other => events.push(other),
         }
     }
 }
@@ -96,18 +96,18 @@ async fn watch_resumes_at_another_node() {
     step(&mut watcher).await;
     first.stop();
     let revision = registry.put("web", "2");
-    let (next, before) = step(&mut watcher).await;
+    let (next, events) = step(&mut watcher).await;
     assert!(!next.snapshot, "the watch resumes without a snapshot");
     assert_eq!(revisions(&next), [revision], "no change is repeated or missing");
     assert!(
-        before.iter().any(|event| matches!(event, WatchEvent::Interrupted(_))),
-        "{before:?}"
+        events.iter().any(|event| matches!(event, WatchEvent::Interrupted(_))),
+        "{events:?}"
     );
-    let resumed = before.iter().find_map(|event| match event {
+    let endpoint = events.iter().find_map(|event| match event {
         WatchEvent::Resumed(endpoint) => Some(endpoint.to_string()),
         _ => None,
     });
-    assert_eq!(resumed, Some(second.address.to_string()));
+    assert_eq!(endpoint, Some(second.address.to_string()));
 }
 
 #[tokio::test]
@@ -132,9 +132,9 @@ async fn incomplete_step_is_never_returned() {
         .expect("the watch continues");
     assert!(matches!(event, WatchEvent::Interrupted(_)), "{event:?}");
     assert!(watcher.view().is_empty() && watcher.position().is_none());
-    let (whole, _) = step(&mut watcher).await;
-    assert!(whole.snapshot);
-    assert_eq!(whole.messages.len(), 3);
+    let (snapshot, _) = step(&mut watcher).await;
+    assert!(snapshot.snapshot);
+    assert_eq!(snapshot.messages.len(), 3);
     assert_eq!(ids(&watcher), ["1", "2", "3"]);
 }
 
@@ -156,7 +156,7 @@ async fn old_view_remains_until_snapshot_is_complete() {
         break_after: Some(2),
         ..WatchScript::default()
     });
-    let mut interrupted = 0;
+    let mut interruptions = 0;
     let reset = loop {
         match with_timeout("a reset", watcher.next())
             .await
@@ -164,13 +164,13 @@ async fn old_view_remains_until_snapshot_is_complete() {
         {
             WatchEvent::Step(step) => break step,
             WatchEvent::Interrupted(_) => {
-                interrupted += 1;
+                interruptions += 1;
                 assert_eq!(ids(&watcher), ["1"], "the old view is still served");
             }
             WatchEvent::Progress(_) | WatchEvent::Resumed(_) => {}
         }
     };
-    assert_eq!(interrupted, 2, "once for the first node, once for the second");
+    assert_eq!(interruptions, 2, "once for the first node, once for the second");
     assert!(reset.snapshot);
     assert_eq!(reset.reset, Some(v1::reset::Reason::Compacted));
     assert_eq!(ids(&watcher), ["1", "2", "3"]);
@@ -181,11 +181,11 @@ async fn position_of_another_cluster_causes_reset() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
     registry.put("web", "1");
-    let elsewhere = v1::Position {
+    let position = v1::Position {
         cluster_id: "00000000cafecafe".into(),
         revision: 9_999,
     };
-    let mut watcher = watcher(&[&node], Some(Start::After(elsewhere)));
+    let mut watcher = watcher(&[&node], Some(Start::After(position)));
     let (first, _) = step(&mut watcher).await;
     assert_eq!(first.reset, Some(v1::reset::Reason::OtherCluster));
     assert_eq!(ids(&watcher), ["1"]);
@@ -221,7 +221,7 @@ async fn watcher_leaves_unresponsive_node() {
         .await
         .expect("the watch continues");
     assert!(
-        matches!(event, WatchEvent::Interrupted(Error::Timeout { .. })),
+        matches!(&event, WatchEvent::Interrupted(error) if matches!(error.kind, ErrorKind::Timeout(_))),
         "{event:?}"
     );
     let (next, _) = {
@@ -261,7 +261,31 @@ async fn watcher_leaves_node_without_quorum() {
 }
 
 #[tokio::test]
-async fn rejected_watch_ends_with_error() {
+async fn watcher_backs_off_after_short_lived_streams() {
+    let registry = Registry::new();
+    let [first, second] = nodes(&registry);
+    registry.put("web", "1");
+    registry.put("web", "2");
+    for node in [&first, &second] {
+        node.set_watch_script(WatchScript {
+            split: true,
+            break_after: Some(1),
+            ..WatchScript::default()
+        });
+    }
+    let mut watcher = watcher(&[&first, &second], None);
+    let started_at = Instant::now();
+    while first.calls("watch") < 7 {
+        with_timeout("an event", watcher.next())
+            .await
+            .expect("the watch continues");
+    }
+    // Six rounds have failed, with delays of at least 25, 50, … 800 ms.
+    assert!(started_at.elapsed() >= Duration::from_millis(1_500));
+}
+
+#[tokio::test]
+async fn rejected_watch_returns_error() {
     let registry = Registry::new();
     let [first, second] = nodes(&registry);
     first.set_mode(Mode::Rejecting(Reason::RevisionInFuture, None));

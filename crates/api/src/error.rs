@@ -16,11 +16,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use prost::Message as _;
 use tonic::Code;
-use tonic_types::pb;
+use tonic_types::{FieldViolation, QuotaViolation, pb};
 
 use crate::time::{duration_from_proto, duration_to_proto};
 
-/// The domain of all reasons.
+/// The `ErrorInfo.domain` of Roster's errors.
 pub const DOMAIN: &str = "roster";
 /// The maximum length of a message, which is sent in a trailer. Longer messages are truncated.
 const MESSAGE_MAX_BYTES: usize = 1 << 10;
@@ -167,7 +167,7 @@ impl WriteOutcome {
 /// An error of the API with all of its details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
-    /// The reason of the error.
+    /// The machine-readable reason.
     pub reason: Reason,
     /// The human-readable message.
     pub message: String,
@@ -193,9 +193,11 @@ impl ApiError {
     /// Returns an error with the default retry delay of its reason.
     #[must_use]
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
+        let mut message = message.into();
+        message.truncate(message.floor_char_boundary(MESSAGE_MAX_BYTES));
         Self {
             reason,
-            message: cut(message.into()),
+            message,
             outcome: None,
             leader: None,
             revision: None,
@@ -227,66 +229,34 @@ impl ApiError {
     /// Converts the error to a `google.rpc.Status`, as used in a watch's CANCELED message.
     #[must_use]
     pub fn into_proto(self) -> pb::Status {
-        let mut details = Vec::new();
         let mut metadata = self.metadata;
-        let mut insert = |key: &str, value: Option<String>| value.map(|value| metadata.insert(key.into(), value));
-        insert(OUTCOME, self.outcome.map(|outcome| outcome.name().into()));
-        insert(LEADER, self.leader);
-        insert(REVISION, self.revision.map(|revision| revision.to_string()));
-        pack(
-            &mut details,
-            &pb::ErrorInfo {
-                reason: self.reason.name().into(),
-                domain: DOMAIN.into(),
-                metadata: metadata.into_iter().collect(),
-            },
-        );
+        metadata.extend(self.outcome.map(|outcome| (OUTCOME.into(), outcome.name().into())));
+        metadata.extend(self.leader.map(|leader| (LEADER.into(), leader)));
+        metadata.extend(self.revision.map(|revision| (REVISION.into(), revision.to_string())));
+        let mut details = vec![pack(&pb::ErrorInfo {
+            reason: self.reason.name().into(),
+            domain: DOMAIN.into(),
+            metadata: metadata.into_iter().collect(),
+        })];
         if let Some(delay) = self.retry_after {
-            pack(
-                &mut details,
-                &pb::RetryInfo {
-                    retry_delay: Some(duration_to_proto(delay)),
-                },
-            );
+            let retry_delay = Some(duration_to_proto(delay));
+            details.push(pack(&pb::RetryInfo { retry_delay }));
         }
         if !self.violations.is_empty() {
-            let field_violations =
-                self.violations
-                    .into_iter()
-                    .map(|(field, description)| pb::bad_request::FieldViolation {
-                        field,
-                        description,
-                        ..Default::default()
-                    });
-            pack(
-                &mut details,
-                &pb::BadRequest {
-                    field_violations: field_violations.collect(),
-                },
-            );
+            let to_proto = |(field, description)| FieldViolation::new(field, description).into();
+            let field_violations = self.violations.into_iter().map(to_proto).collect();
+            details.push(pack(&pb::BadRequest { field_violations }));
         }
         if let Some((subject, description)) = self.quota {
-            let violation = pb::quota_failure::Violation {
-                subject,
-                description,
-                ..Default::default()
-            };
-            pack(
-                &mut details,
-                &pb::QuotaFailure {
-                    violations: vec![violation],
-                },
-            );
+            let violations = vec![QuotaViolation::new(subject, description).into()];
+            details.push(pack(&pb::QuotaFailure { violations }));
         }
         if let Some((resource_type, resource_name)) = self.resource {
-            pack(
-                &mut details,
-                &pb::ResourceInfo {
-                    resource_type,
-                    resource_name,
-                    ..Default::default()
-                },
-            );
+            details.push(pack(&pb::ResourceInfo {
+                resource_type,
+                resource_name,
+                ..Default::default()
+            }));
         }
         pb::Status {
             code: self.reason.code().into(),
@@ -295,7 +265,7 @@ impl ApiError {
         }
     }
 
-    /// Reads the error from a message. Returns `None` in the same cases as [`Self::from_status`].
+    /// Reads the error from a `google.rpc.Status`. Returns `None` in the same cases as [`Self::from_status`].
     #[must_use]
     pub fn from_proto(status: &pb::Status) -> Option<Self> {
         let info: pb::ErrorInfo = unpack(status)?;
@@ -327,7 +297,7 @@ impl ApiError {
     }
 }
 
-/// A type of detail in a status, identified by the end of its type URL.
+/// A type of detail in a status, identified by the suffix of its type URL.
 trait Detail: prost::Message + Default {
     const NAME: &'static str;
 }
@@ -342,27 +312,16 @@ macro_rules! details {
 
 details! { ErrorInfo RetryInfo BadRequest QuotaFailure ResourceInfo }
 
-fn pack<D: Detail>(details: &mut Vec<prost_types::Any>, detail: &D) {
-    details.push(prost_types::Any {
+fn pack<D: Detail>(detail: &D) -> prost_types::Any {
+    prost_types::Any {
         type_url: format!("{TYPE_URL_PREFIX}{}", D::NAME),
         value: detail.encode_to_vec(),
-    });
+    }
 }
 
 fn unpack<D: Detail>(status: &pb::Status) -> Option<D> {
-    let is_it = |any: &&prost_types::Any| any.type_url.strip_prefix(TYPE_URL_PREFIX) == Some(D::NAME);
-    D::decode(status.details.iter().find(is_it)?.value.as_slice()).ok()
-}
-
-fn cut(mut message: String) -> String {
-    if message.len() > MESSAGE_MAX_BYTES {
-        let end = (0..=MESSAGE_MAX_BYTES)
-            .rev()
-            .find(|&at| message.is_char_boundary(at))
-            .unwrap_or(0);
-        message.truncate(end);
-    }
-    message
+    let has_type = |any: &&prost_types::Any| any.type_url.strip_prefix(TYPE_URL_PREFIX) == Some(D::NAME);
+    D::decode(status.details.iter().find(has_type)?.value.as_slice()).ok()
 }
 
 #[cfg(test)]
@@ -421,15 +380,15 @@ mod tests {
             .iter()
             .flat_map(|(code, names)| names.iter().map(|name| (*name, *code)))
             .collect();
-        let known: Vec<_> = Reason::ALL
+        let actual: Vec<_> = Reason::ALL
             .iter()
             .map(|reason| (reason.name(), reason.code()))
             .collect();
-        assert_eq!(known, expected);
+        assert_eq!(actual, expected);
         for reason in Reason::ALL {
             assert_eq!(Reason::from_name(reason.name()), Some(*reason));
-            let retried = matches!(reason.code(), Code::Unavailable | Code::ResourceExhausted);
-            assert_eq!(reason.retry_after().is_some(), retried, "{}", reason.name());
+            let is_retryable = matches!(reason.code(), Code::Unavailable | Code::ResourceExhausted);
+            assert_eq!(reason.retry_after().is_some(), is_retryable, "{}", reason.name());
         }
     }
 

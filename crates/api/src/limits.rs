@@ -1,4 +1,4 @@
-//! All limits that the API promises.
+//! The limits of the API.
 //!
 //! The limits on the state are replicated, and start with the values given here (`registry::Settings`). The limits of a
 //! node are part of its configuration. A module that has internal queues defines their limits itself.
@@ -37,6 +37,8 @@ pub const METADATA_VALUE_MAX_BYTES: usize = 4 << 10;
 pub const TTL_MIN_MS: u64 = 1_000;
 /// The maximum TTL of a lease.
 pub const TTL_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
+/// The TTL of a lease whose request specifies none.
+pub const TTL_DEFAULT_MS: u32 = 15_000;
 /// The maximum number of nodes that bootstrap a cluster.
 pub const INITIAL_MEMBERS_MAX: usize = 9;
 /// The maximum number of instances in a BatchRegister.
@@ -55,13 +57,13 @@ pub const LEASES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
 pub const INSTANCES_PER_LEASE_MAX: u64 = 10_000;
 /// The range of `max_instances_per_lease`. Expiry or revocation removes all instances of a lease in one revision.
 pub const INSTANCES_PER_LEASE_MAX_RANGE: RangeInclusive<i64> = 1..=100_000;
-/// The default limit on fences without a record (a replicated setting).
+/// The default limit on fences kept for removed instances (a replicated setting).
 pub const FENCES_MAX: u64 = 100_000;
-/// The range of `max_fences`. With too few fences, an old process could bring back a record that has been removed.
+/// The range of `max_fences`. With too few fences, an old process could re-register a removed instance.
 pub const FENCES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 /// The maximum length of a client's `request_id`.
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
-/// The default limit on remembered requests (a replicated setting).
+/// The default limit on request ids kept for deduplication (a replicated setting).
 pub const REMEMBERED_REQUESTS_MAX: u64 = 250_000;
 /// The range of `max_remembered_requests`. Clients rely on their requests being remembered for 10 s: the minimum is
 /// enough for 1,000 writes per second.

@@ -22,7 +22,7 @@ pub struct RegisterResponse {
     /// The encoded record.
     #[prost(bytes = "bytes", tag = "2")]
     pub instance: Bytes,
-    /// The effect of the Register.
+    /// The outcome of the Register call.
     #[prost(enumeration = "v1::register_response::Outcome", tag = "3")]
     pub outcome: i32,
     /// The recommended time between renewals.
@@ -87,7 +87,7 @@ pub struct WatchResponse {
     /// The encoded changes: `roster.v1.Change`.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub changes: Vec<Bytes>,
-    /// The encoded position of the view after this message.
+    /// The encoded position from which the watch can resume after this message.
     #[prost(bytes = "bytes", tag = "5")]
     pub position: Bytes,
     /// Whether more messages follow that must be applied atomically with this one.

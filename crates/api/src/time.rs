@@ -1,4 +1,4 @@
-//! Durations and timestamps: `google.protobuf.Duration` and `google.protobuf.Timestamp`.
+//! Converts durations and timestamps to and from Protobuf, and formats durations.
 
 use std::time::Duration;
 
@@ -26,16 +26,49 @@ pub fn duration_from_proto(duration: prost_types::Duration) -> Option<Duration> 
 pub fn timestamp_to_proto(unix_ms: u64) -> prost_types::Timestamp {
     prost_types::Timestamp {
         seconds: i64::try_from(unix_ms / 1_000).unwrap_or(i64::MAX),
-        nanos: i32::try_from(unix_ms % 1_000 * 1_000_000).expect("nanoseconds of less than a second fit"),
+        nanos: i32::try_from(unix_ms % 1_000 * 1_000_000).expect("the value is below 10^9"),
     }
 }
 
 /// Reads a timestamp as Unix time in milliseconds. Returns `None` if it is before 1970 or malformed.
 #[must_use]
-pub fn timestamp_from_proto(instant: prost_types::Timestamp) -> Option<u64> {
-    let seconds = u64::try_from(instant.seconds).ok()?;
-    let nanos = u64::try_from(instant.nanos)
+pub fn timestamp_from_proto(timestamp: prost_types::Timestamp) -> Option<u64> {
+    let seconds = u64::try_from(timestamp.seconds).ok()?;
+    let nanos = u64::try_from(timestamp.nanos)
         .ok()
         .filter(|&nanos| nanos < 1_000_000_000)?;
     seconds.checked_mul(1_000)?.checked_add(nanos / 1_000_000)
+}
+
+/// Formats a duration. Below a minute, it is exact to the millisecond (`1.5s`); above, it has the two largest units
+/// (`1m30s`, `2h5m`, `3d`).
+#[must_use]
+pub fn format_duration(duration: Duration) -> String {
+    let ms = duration.as_millis();
+    let seconds = duration.as_secs();
+    match seconds {
+        0 => format!("{ms}ms"),
+        1..60 => {
+            let text = format!("{seconds}.{:03}", duration.subsec_millis());
+            format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
+        }
+        60..3_600 => two_units(seconds / 60, "m", seconds % 60, "s"),
+        3_600..86_400 => two_units(seconds / 3_600, "h", seconds % 3_600 / 60, "m"),
+        _ => two_units(seconds / 86_400, "d", seconds % 86_400 / 3_600, "h"),
+    }
+}
+
+fn two_units(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
+    if small == 0 {
+        format!("{large}{large_unit}")
+    } else {
+        format!("{large}{large_unit}{small}{small_unit}")
+    }
+}
+
+/// Formats a duration as in the API's JSON.
+#[must_use]
+pub fn duration_to_json(duration: Duration) -> String {
+    let text = format!("{}.{:09}", duration.as_secs(), duration.subsec_nanos());
+    format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
 }

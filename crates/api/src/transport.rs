@@ -12,17 +12,16 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::transport::{Channel, Endpoint};
 use tower::{service_fn, util::BoxCloneSyncService};
 
-/// A stream of bytes in both directions.
+/// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
-/// An open stream of any type.
-type Opened = TokioIo<Box<dyn ByteStream>>;
+type BoxedStream = TokioIo<Box<dyn ByteStream>>;
 
 /// Opens streams to addresses. It is cheap to clone. The default connector opens TCP connections with `TCP_NODELAY`.
 #[derive(Clone, Default)]
-pub struct Connector(Option<BoxCloneSyncService<Uri, Opened, io::Error>>);
+pub struct Connector(Option<BoxCloneSyncService<Uri, BoxedStream, io::Error>>);
 
 impl Connector {
     /// Creates a connector that calls `open` with `http://HOST:PORT` for each connection. The future is dropped if it
@@ -34,9 +33,9 @@ impl Connector {
         S: ByteStream,
     {
         Self(Some(BoxCloneSyncService::new(service_fn(move |uri| {
-            let opening = open(uri);
+            let connect = open(uri);
             async move {
-                let stream: Box<dyn ByteStream> = Box::new(opening.await?);
+                let stream: Box<dyn ByteStream> = Box::new(connect.await?);
                 Ok(TokioIo::new(stream))
             }
         }))))
@@ -56,7 +55,7 @@ impl Connector {
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_some() {
-            "Connector(own)"
+            "Connector(custom)"
         } else {
             "Connector(TCP)"
         })
@@ -76,8 +75,8 @@ mod tests {
 
     #[tokio::test]
     async fn connector_opens_every_connection() {
-        let opened = Arc::new(AtomicUsize::new(0));
-        let count = Arc::clone(&opened);
+        let connections = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&connections);
         let connector = Connector::new(move |uri: Uri| {
             count.fetch_add(1, Ordering::Relaxed);
             assert_eq!(uri.authority().map(http::uri::Authority::as_str), Some("n1:7400"));
@@ -86,9 +85,13 @@ mod tests {
         let endpoint = Endpoint::from_static("http://n1:7400");
         let mut client = HealthClient::new(connector.channel(&endpoint));
         for calls in 1..=2 {
-            let refused = client.check(HealthCheckRequest::default()).await.unwrap_err();
-            assert_eq!(refused.code(), tonic::Code::Unavailable);
-            assert_eq!(opened.load(Ordering::Relaxed), calls, "a broken channel must reconnect");
+            let error = client.check(HealthCheckRequest::default()).await.unwrap_err();
+            assert_eq!(error.code(), tonic::Code::Unavailable);
+            assert_eq!(
+                connections.load(Ordering::Relaxed),
+                calls,
+                "a broken channel must reconnect"
+            );
         }
     }
 }

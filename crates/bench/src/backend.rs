@@ -70,7 +70,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Registered, CallError>> + Send;
 
     /// Returns the lease of a registered instance. This is a separate step because it may decode the record.
-    fn lease_id(registered: Self::Registered) -> Result<i64, CallError>;
+    fn lease_id(response: Self::Registered) -> Result<i64, CallError>;
 
     /// Registers several instances in one call.
     fn register_batch(
@@ -167,7 +167,7 @@ pub struct Renewed {
 pub struct WatchMessage<T> {
     /// The watch that receives the message.
     pub watch_id: i64,
-    /// The meaning of the message.
+    /// The type of the message.
     pub kind: WatchKind,
     /// The changes, or a part of a snapshot.
     pub changes: T,
@@ -175,7 +175,7 @@ pub struct WatchMessage<T> {
     pub more: bool,
 }
 
-/// The meaning of a watch message.
+/// The type of a watch message.
 #[derive(Debug)]
 pub enum WatchKind {
     /// Changes since the previous message.
@@ -184,7 +184,7 @@ pub enum WatchKind {
     Snapshot,
     /// No changes.
     Progress,
-    /// The node has ended the watch.
+    /// The node has canceled the watch.
     Canceled(CallError),
 }
 

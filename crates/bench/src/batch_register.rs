@@ -8,7 +8,7 @@ use crate::{
     backend::Backend,
     closed_loop::{ClosedLoopResult, closed_loop},
     measure::{Fact, OperationStats, Report, per_second, rate},
-    options::{LoadArgs, between},
+    options::{LoadArgs, parse_in_range},
     run::Bench,
     shared_lease,
 };
@@ -24,7 +24,8 @@ Examples:
   roster bench batch-register --batch 1000 --clients 4")]
 pub struct BatchRegisterBench {
     /// Number of instances per call
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| between(text, 1, BATCH_MAX))]
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    #[arg(value_parser = |text: &str| parse_in_range(text, 1, BATCH_MAX))]
     batch: usize,
     #[command(flatten)]
     load: LoadArgs,
@@ -33,24 +34,24 @@ pub struct BatchRegisterBench {
 impl BatchRegisterBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
-        let found = self.measure(&mut bench).await;
-        bench.finish(found).await
+        let result = self.measure(&mut bench).await;
+        bench.finish(result).await
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let callers = shared_lease::clients(bench, &self.load, Some(self.batch as u64));
-        let ClosedLoopResult { tally, around, .. } =
-            closed_loop(bench, "batch-register", self.load.span, callers).await?;
+        let ClosedLoopResult { tally, run_info, .. } =
+            closed_loop(bench, "batch-register", self.load.duration, callers).await?;
         let instances = tally.operations * self.batch as u64;
-        let speed = per_second(instances, around.duration);
+        let speed = per_second(instances, run_info.duration);
         let mut parameters = self.load.parameters();
         parameters.insert("batch".into(), self.batch.into());
         let main = OperationStats {
             name: "batch-register",
             tally,
-            duration: around.duration,
+            duration: run_info.duration,
         };
-        let mut report = bench.report("batch-register", parameters, around, main);
+        let mut report = bench.report("batch-register", parameters, run_info, main);
         report.facts.push(Fact::new("instances", instances, ""));
         let line = format!("{instances} instances, {}/s", rate(speed));
         report.facts.push(Fact::new("instances_per_second", speed, line));

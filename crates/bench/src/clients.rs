@@ -16,21 +16,25 @@ const RECORDS: u64 = 100;
 /// The connections to the nodes, one of which is in use.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConnections<C> {
-    all: Arc<[C]>,
+    connections: Arc<[C]>,
     current: C,
-    at: usize,
+    index: usize,
 }
 
 impl<C: Clone> NodeConnections<C> {
     /// Starts with the connection at this index.
-    pub(crate) fn starting_at(all: Arc<[C]>, at: usize) -> Self {
-        let current = all[at % all.len()].clone();
-        Self { all, current, at }
+    pub(crate) fn starting_at(connections: Arc<[C]>, index: usize) -> Self {
+        let current = connections[index % connections.len()].clone();
+        Self {
+            connections,
+            current,
+            index,
+        }
     }
 
     /// Switches to the next node, after an error.
     fn switch_node(&mut self) {
-        *self = Self::starting_at(self.all.clone(), self.at + 1);
+        *self = Self::starting_at(self.connections.clone(), self.index + 1);
     }
 }
 
@@ -54,9 +58,9 @@ impl<C: Connection> Caller for Renewer<C> {
     }
 
     async fn call(&mut self) -> Result<u64, CallError> {
-        let trouble = match self.0.connections.current.renew(self.0.lease_id).await {
+        let error = match self.0.connections.current.renew(self.0.lease_id).await {
             Ok(Renewed { renewed: 1.., .. }) => {
-                self.0.gaps.acknowledged();
+                self.0.gaps.record_ack();
                 return Ok(1);
             }
             Ok(Renewed { not_found: 1.., .. }) => CallError::new("LEASE_NOT_FOUND", "the lease does not exist"),
@@ -64,7 +68,7 @@ impl<C: Connection> Caller for Renewer<C> {
             Err(error) => error,
         };
         self.0.connections.switch_node();
-        Err(trouble)
+        Err(error)
     }
 }
 
@@ -74,7 +78,7 @@ pub(crate) struct Writer<C> {
     pub(crate) core: ClientCore<C>,
     pub(crate) service: String,
     pub(crate) number: usize,
-    pub(crate) sent: u64,
+    pub(crate) calls: u64,
 }
 
 impl<C: Connection> Caller for Writer<C> {
@@ -84,13 +88,13 @@ impl<C: Connection> Caller for Writer<C> {
     }
 
     async fn call(&mut self) -> Result<u64, CallError> {
-        let id = format!("{}-{}", self.number, self.sent % RECORDS);
-        self.sent += 1;
+        let id = format!("{}-{}", self.number, self.calls % RECORDS);
+        self.calls += 1;
         let (connection, lease) = (&mut self.core.connections.current, Lease::Shared(self.core.lease_id));
-        let registration = connection.registration(&self.service, id, Some(self.sent.to_string()), lease);
+        let registration = connection.registration(&self.service, id, Some(self.calls.to_string()), lease);
         match connection.register(registration).await {
             Ok(_) => {
-                self.core.gaps.acknowledged();
+                self.core.gaps.record_ack();
                 Ok(1)
             }
             Err(error) => {

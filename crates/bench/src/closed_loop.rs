@@ -14,7 +14,7 @@ use crate::{
 pub(crate) struct ClosedLoopResult<C> {
     pub(crate) callers: Vec<C>,
     pub(crate) tally: Tally,
-    pub(crate) around: RunInfo,
+    pub(crate) run_info: RunInfo,
 }
 
 /// Lets the clients call until the end of the measurement.
@@ -23,22 +23,26 @@ pub(crate) struct ClosedLoopResult<C> {
 /// See [`Bench::run_tasks`].
 pub(crate) async fn closed_loop<C: Caller>(
     bench: &mut Bench<'_, impl Backend>,
-    what: &str,
-    span: DurationArgs,
+    workload: &str,
+    duration: DurationArgs,
     callers: Vec<C>,
 ) -> Result<ClosedLoopResult<C>, Failure> {
-    let live = LiveCounters::for_tasks(callers.len());
-    let schedule = Schedule::begin(span.warmup(), span.measured());
+    let counters = LiveCounters::for_tasks(callers.len());
+    let schedule = Schedule::begin(duration.warmup(), duration.measured());
     let mut tasks = JoinSet::new();
-    for (caller, live) in callers.into_iter().zip(&live) {
-        tasks.spawn(run_client(caller, schedule.clone(), live.clone()));
+    for (caller, counters) in callers.into_iter().zip(&counters) {
+        tasks.spawn(run_client(caller, schedule.clone(), counters.clone()));
     }
-    let TaskResults { tasks, around } = bench.run_tasks(what, &schedule, &live, tasks).await?;
+    let TaskResults { tasks, run_info } = bench.run_tasks(workload, &schedule, &counters, tasks).await?;
     let mut callers = Vec::with_capacity(tasks.len());
     let mut tally = Tally::new();
-    for called in tasks {
-        callers.push(called.caller);
-        tally.merge(called.measured);
+    for client_result in tasks {
+        callers.push(client_result.caller);
+        tally.merge(client_result.measured);
     }
-    Ok(ClosedLoopResult { callers, tally, around })
+    Ok(ClosedLoopResult {
+        callers,
+        tally,
+        run_info,
+    })
 }

@@ -1,8 +1,8 @@
-//! The errors that end a run.
+//! The fatal errors of a run.
 
 use crate::measure::CallError;
 
-/// The error with which a run ends.
+/// The fatal error of a run.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// The options are invalid in a way that clap can't detect.
@@ -20,8 +20,8 @@ pub enum Failure {
 }
 
 impl CallError {
-    /// Returns the error with which the command ends, where `what` is the action that failed.
-    pub fn failure(self, what: &str) -> Failure {
-        Failure::Failed(format!("cannot {what}: {}: {}", self.reason, self.message))
+    /// Converts the error into a fatal one: "cannot `action`: …".
+    pub fn failure(self, action: &str) -> Failure {
+        Failure::Failed(format!("cannot {action}: {}: {}", self.reason, self.message))
     }
 }

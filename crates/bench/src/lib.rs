@@ -5,10 +5,10 @@
 //!
 //! All clients run in this process. They call the API through its generated stubs, without the client library's
 //! retries, so each response and each error of a node is counted. An operation is measured if it was sent after the
-//! warm-up. Each task measures for itself, and the results are merged at the end.
+//! warm-up. Each task keeps its own statistics, and the results are merged at the end.
 //!
 //! The services of a run have unique names. At the end, the run revokes its leases, which removes its instances. Only
-//! `register` and `memory --keep` leave theirs to expire.
+//! `register` and `memory --keep` leave their instances to expire.
 //!
 //! `run` sets a run up, supervises its tasks and cleans up. `measure` contains everything that doesn't depend on
 //! Roster's API, such as the schedule, the histograms and the report. Each workload has a module of its own.
@@ -17,7 +17,6 @@ pub mod backend;
 mod batch_register;
 mod clients;
 mod closed_loop;
-pub mod durations;
 mod expiry;
 mod failover;
 mod failure;

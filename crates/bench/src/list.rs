@@ -8,7 +8,7 @@ use crate::{
     backend::{Backend, Connection, ListQuery},
     closed_loop::{ClosedLoopResult, closed_loop},
     measure::{CallError, Caller, OperationStats, Report},
-    options::{LoadArgs, between},
+    options::{LoadArgs, parse_in_range},
     run::Bench,
 };
 
@@ -34,10 +34,10 @@ Examples:
   roster bench list --instances 5000")]
 pub struct ListBench {
     /// Number of instances, all on one page
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| between(text, 1, PAGE_MAX))]
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| parse_in_range(text, 1, PAGE_MAX))]
     instances: usize,
     /// Consistency of the lists
-    #[arg(long, value_enum, value_name = "HOW", default_value = "linearizable")]
+    #[arg(long, value_enum, value_name = "MODE", default_value = "linearizable")]
     consistency: Consistency,
     #[command(flatten)]
     load: LoadArgs,
@@ -46,8 +46,8 @@ pub struct ListBench {
 impl ListBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
-        let found = self.measure(&mut bench).await;
-        bench.finish(found).await
+        let result = self.measure(&mut bench).await;
+        bench.finish(result).await
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
@@ -64,7 +64,7 @@ impl ListBench {
                 query: query.clone(),
             })
             .collect();
-        let ClosedLoopResult { tally, around, .. } = closed_loop(bench, "list", self.load.span, callers).await?;
+        let ClosedLoopResult { tally, run_info, .. } = closed_loop(bench, "list", self.load.duration, callers).await?;
         let mut parameters = self.load.parameters();
         parameters.insert("instances".into(), self.instances.into());
         let consistency = if query.stale { "stale" } else { "linearizable" };
@@ -72,22 +72,22 @@ impl ListBench {
         let main = OperationStats {
             name: "list",
             tally,
-            duration: around.duration,
+            duration: run_info.duration,
         };
-        Ok(bench.report("list", parameters, around, main))
+        Ok(bench.report("list", parameters, run_info, main))
     }
 
-    /// Registers the instances, and waits until each called node has them. Before that, a stale list may lack some
-    /// without being wrong.
+    /// Registers the instances, and waits until each called node has them. Until then, a stale list may
+    /// legitimately be incomplete.
     async fn populate(&self, bench: &mut Bench<'_, impl Backend>, mut query: ListQuery) -> Result<(), Failure> {
-        let lease_id = bench.grant(1, self.load.span.lease_ttl()).await?.remove(0);
+        let lease_id = bench.grant(1, self.load.duration.lease_ttl()).await?.remove(0);
         let (backend, target) = (bench.backend(), bench.target.clone());
         let work = backend.populate(&query.service, self.instances, lease_id);
         query.min_revision = bench.set_up("registering instances", work).await?;
         let work = async move {
             for number in 0..target.connections() {
-                let listed = target.connection(number).list(&query).await;
-                listed.map_err(|error| error.failure("list"))?;
+                let result = target.connection(number).list(&query).await;
+                result.map_err(|error| error.failure("list"))?;
             }
             Ok(())
         };

@@ -3,20 +3,19 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use roster_api::limits::INSTANCES_MAX;
+use roster_api::{limits::INSTANCES_MAX, time::duration_to_json};
 use serde_json::Map;
 use tokio::task::JoinSet;
 
 use crate::{
     Failure, Session,
     backend::{Backend, Connection, Lease},
-    durations,
     measure::{
         CallError, Caller, Fact, LiveCounters, OperationStats, Report, Schedule, ServerUsage, Tally, Usage, run_client,
         signed,
     },
-    options::{CommonArgs, between, refused, tasks, ttl, wait},
-    run::{Bench, TaskResults, let_go},
+    options::{CommonArgs, parse_delay, parse_in_range, parse_tasks, parse_ttl, usage_error},
+    run::{Bench, TaskResults, remaining_instances},
     shared_lease::SharedLease,
 };
 
@@ -45,19 +44,19 @@ Examples:
   roster bench memory --instances 1000000 --hold shared --keep --server-pids 4711,4712,4713")]
 pub struct MemoryBench {
     /// Number of instances
-    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = instances)]
+    #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = parse_instances)]
     instances: usize,
     /// Kind of lease that holds the instances
-    #[arg(long, value_enum, value_name = "HOW", default_value = "own")]
+    #[arg(long, value_enum, value_name = "KIND", default_value = "own")]
     hold: Hold,
     /// Number of clients that register the instances
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = tasks)]
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_tasks)]
     clients: usize,
     /// TTL of the instances
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_ttl)]
     ttl: Duration,
     /// Pause before the servers' memory is measured again
-    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = wait)]
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_delay)]
     settle: Duration,
     /// Leave the instances in the cluster until they expire
     #[arg(long)]
@@ -66,8 +65,8 @@ pub struct MemoryBench {
     common: CommonArgs,
 }
 
-fn instances(text: &str) -> Result<usize, String> {
-    between(text, 1, usize::try_from(INSTANCES_MAX).unwrap_or(usize::MAX))
+fn parse_instances(text: &str) -> Result<usize, String> {
+    parse_in_range(text, 1, usize::try_from(INSTANCES_MAX).unwrap_or(usize::MAX))
 }
 
 impl MemoryBench {
@@ -75,23 +74,23 @@ impl MemoryBench {
         self.check()?;
         let connections = self.common.connections_for(self.clients);
         let mut bench = Bench::begin(session, &self.common, connections).await?;
-        let found = self.measure(&mut bench).await;
+        let result = self.measure(&mut bench).await;
         if self.keep {
             // The run no longer owns its leases, so it doesn't revoke them.
-            bench.owned.take();
+            bench.owned_leases.take();
         }
-        bench.finish(found).await
+        bench.finish(result).await
     }
 
     fn check(&self) -> Result<(), Failure> {
         if self.common.server_pids.is_empty() {
-            return refused(
+            return usage_error(
                 "--server-pids",
                 "required, because the memory of these processes is measured",
             );
         }
         if self.clients > self.instances {
-            return refused(
+            return usage_error(
                 "--clients",
                 format!("must not exceed the number of instances ({})", self.instances),
             );
@@ -101,42 +100,41 @@ impl MemoryBench {
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let schedule = Schedule::open_ended();
-        let live = LiveCounters::for_tasks(self.clients);
+        let counters = LiveCounters::for_tasks(self.clients);
         let mut tasks = JoinSet::new();
-        for (number, live) in live.iter().enumerate() {
-            let filling = FillClient {
+        for (number, counters) in counters.iter().enumerate() {
+            let client = FillClient {
                 connection: bench.target.connection(number),
-                lease: SharedLease::new(self.ttl, bench.owned.clone()),
+                lease: SharedLease::new(self.ttl, bench.owned_leases.clone()),
                 hold: self.hold,
                 services: (0..SERVICES).map(|service| bench.service(service)).collect(),
                 number,
                 // The first clients register the remainder.
                 count: self.instances / self.clients + usize::from(number < self.instances % self.clients),
-                registered: 0,
+                registrations: 0,
                 failures: 0,
                 own_leases: Vec::new(),
                 ttl: self.ttl,
             };
-            tasks.spawn(run_client(filling, schedule.clone(), live.clone()));
+            tasks.spawn(run_client(client, schedule.clone(), counters.clone()));
         }
-        let TaskResults { tasks, mut around } = bench.run_tasks("memory", &schedule, &live, tasks).await?;
+        let TaskResults { tasks, mut run_info } = bench.run_tasks("memory", &schedule, &counters, tasks).await?;
         let mut tally = Tally::new();
-        let mut registered = 0_u64;
-        for called in tasks {
-            registered += called.caller.registered as u64;
-            for lease_id in called.caller.own_leases {
-                bench.owned.add(lease_id);
+        let mut registrations = 0_u64;
+        for client_result in tasks {
+            registrations += client_result.caller.registrations as u64;
+            for lease_id in client_result.caller.own_leases {
+                bench.owned_leases.add(lease_id);
             }
-            tally.merge(called.measured);
+            tally.merge(client_result.measured);
         }
-        if let ServerUsage::Known(begin, _) = around.server {
-            let settled = tokio::time::sleep(self.settle);
-            let settling = async {
-                settled.await;
+        if let ServerUsage::Known(begin, _) = run_info.server {
+            let pause = async {
+                tokio::time::sleep(self.settle).await;
                 Ok(())
             };
-            bench.set_up("waiting for the servers to settle", settling).await?;
-            around.server = bench.processes.usage_since(Some(Ok(begin)));
+            bench.set_up("waiting for the servers to settle", pause).await?;
+            run_info.server = bench.processes.usage_since(Some(Ok(begin)));
         }
         let mut parameters = Map::new();
         parameters.insert("instances".into(), self.instances.into());
@@ -146,22 +144,22 @@ impl MemoryBench {
         };
         parameters.insert("hold".into(), hold.into());
         parameters.insert("clients".into(), self.clients.into());
-        parameters.insert("ttl".into(), durations::json(self.ttl).into());
-        parameters.insert("settle".into(), durations::json(self.settle).into());
+        parameters.insert("ttl".into(), duration_to_json(self.ttl).into());
+        parameters.insert("settle".into(), duration_to_json(self.settle).into());
         parameters.insert("keep".into(), self.keep.into());
         let main = OperationStats {
             name: "register",
             tally,
-            duration: around.duration,
+            duration: run_info.duration,
         };
-        let mut report = bench.report("memory", parameters, around, main);
-        report.facts.push(growth(&report.server, registered));
-        if registered < self.instances as u64 && !report.interrupted {
-            let wanted = self.instances;
-            report.violation = Some(format!("registered only {registered} of {wanted} instances"));
+        let mut report = bench.report("memory", parameters, run_info, main);
+        report.facts.push(growth(&report.server, registrations));
+        if registrations < self.instances as u64 && !report.interrupted {
+            let expected = self.instances;
+            report.violation = Some(format!("registered only {registrations} of {expected} instances"));
         }
         if self.keep {
-            report.facts.push(let_go(registered, self.ttl));
+            report.facts.push(remaining_instances(registrations, self.ttl));
         }
         Ok(report)
     }
@@ -172,13 +170,13 @@ fn growth(server: &ServerUsage, instances: u64) -> Fact {
     let ServerUsage::Known(begin, end) = server else {
         return Fact::new("resident_bytes_per_instance", serde_json::Value::Null, "");
     };
-    let each = growth_per_instance(begin, end, instances);
-    let text: Vec<String> = each.iter().map(|bytes| format!("{bytes:.0} B")).collect();
+    let per_server = growth_per_instance(begin, end, instances);
+    let text: Vec<String> = per_server.iter().map(|bytes| format!("{bytes:.0} B")).collect();
     let line = format!(
         "resident memory per instance ({instances} instances), by server: {}",
         text.join(", ")
     );
-    Fact::new("resident_bytes_per_instance", each, line)
+    Fact::new("resident_bytes_per_instance", per_server, line)
 }
 
 fn growth_per_instance(begin: &Usage, end: &Usage, instances: u64) -> Vec<f64> {
@@ -197,7 +195,7 @@ struct FillClient<C> {
     number: usize,
     /// The number of instances to register.
     count: usize,
-    registered: usize,
+    registrations: usize,
     /// The number of consecutive errors.
     failures: u32,
     own_leases: Vec<i64>,
@@ -206,7 +204,7 @@ struct FillClient<C> {
 
 impl<C: Connection> Caller for FillClient<C> {
     fn is_done(&self) -> bool {
-        self.registered >= self.count || self.failures >= FAILURES_MAX
+        self.registrations >= self.count || self.failures >= FAILURES_MAX
     }
 
     async fn prepare(&mut self, _: &Schedule) -> Result<(), CallError> {
@@ -224,19 +222,19 @@ impl<C: Connection> Caller for FillClient<C> {
     /// Registers the next instance. A failed call is repeated with the same instance, so that exactly `count` are
     /// registered.
     async fn call(&mut self) -> Result<u64, CallError> {
-        let service = &self.services[(self.number + self.registered) % self.services.len()];
-        let id = format!("{}-{}", self.number, self.registered);
+        let service = &self.services[(self.number + self.registrations) % self.services.len()];
+        let id = format!("{}-{}", self.number, self.registrations);
         let lease = match self.hold {
             Hold::Own => Lease::Own(self.ttl),
             Hold::Shared => Lease::Shared(self.lease.lease_id()),
         };
         let registration = self.connection.registration(service, id, None, lease);
         self.failures += 1;
-        let registered = self.connection.register(registration).await?;
+        let response = self.connection.register(registration).await?;
         self.failures = 0;
-        self.registered += 1;
+        self.registrations += 1;
         match self.hold {
-            Hold::Own => self.own_leases.push(C::lease_id(registered)?),
+            Hold::Own => self.own_leases.push(C::lease_id(response)?),
             Hold::Shared => self.lease.use_capacity(1),
         }
         Ok(1)
@@ -247,7 +245,7 @@ impl<C: Connection> Caller for FillClient<C> {
 mod tests {
     use super::*;
 
-    fn asked(instances: usize, server_pids: &[u32]) -> MemoryBench {
+    fn args_with(instances: usize, server_pids: &[u32]) -> MemoryBench {
         MemoryBench {
             instances,
             hold: Hold::Own,
@@ -264,20 +262,23 @@ mod tests {
 
     #[test]
     fn missing_pids_and_idle_clients_are_rejected() {
-        assert!(asked(64, &[1]).check().is_ok());
-        for (args, option) in [(asked(64, &[]), "--server-pids"), (asked(63, &[1]), "--clients")] {
-            let failure = args.check().expect_err("invalid");
+        assert!(args_with(64, &[1]).check().is_ok());
+        for (args, option) in [
+            (args_with(64, &[]), "--server-pids"),
+            (args_with(63, &[1]), "--clients"),
+        ] {
+            let failure = args.check().unwrap_err();
             assert!(failure.to_string().starts_with(option), "{}", failure.to_string());
         }
     }
 
     #[test]
     fn memory_growth_can_be_negative() {
-        let used = |sizes: [u64; 2]| Usage {
+        let usage = |sizes: [u64; 2]| Usage {
             cpu: Duration::ZERO,
             resident_bytes: sizes.into(),
         };
-        let server = ServerUsage::Known(used([1_000, 9_000]), used([6_000, 8_000]));
+        let server = ServerUsage::Known(usage([1_000, 9_000]), usage([6_000, 8_000]));
         let fact = growth(&server, 10);
         assert_eq!(fact.value, serde_json::json!([500.0, -100.0]));
         assert!(fact.line.ends_with("500 B, -100 B"), "{}", fact.line);

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use roster_api::limits::{TTL_MAX_MS, TTL_MIN_MS};
+use roster_api::limits::{LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS};
 use serde_json::{Map, Value};
 
-use crate::{Failure, durations};
+use crate::Failure;
 
 /// The maximum number of clients, streams or watchers. Each of them is a task.
 const TASKS_MAX: usize = 100_000;
@@ -20,7 +20,7 @@ const WARMUP_MAX: u64 = 60 * 60;
 /// The number of clients that share a connection if `--connections` isn't given.
 const CLIENTS_PER_CONNECTION: usize = 16;
 /// The time that leases live beyond the end of the measurement, so that none expires during it.
-const TTL_BEYOND: Duration = Duration::from_secs(60);
+const TTL_MARGIN: Duration = Duration::from_secs(60);
 
 /// The maximum duration of a wait or a call.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
@@ -44,11 +44,11 @@ pub(crate) enum NodeSelection {
 #[command(next_help_heading = "Options of all workloads")]
 pub(crate) struct CommonArgs {
     /// Nodes to call, out of those in --endpoints
-    #[arg(long, value_enum, value_name = "WHICH", default_value_t)]
+    #[arg(long, value_enum, value_name = "NODES", default_value_t)]
     pub(crate) to: NodeSelection,
     /// Number of connections, spread over the called nodes [default: one for 16 clients, but at least one for each
     /// node]
-    #[arg(long, value_name = "N", value_parser = |text: &str| between(text, 1, CONNECTIONS_MAX))]
+    #[arg(long, value_name = "N", value_parser = |text: &str| parse_in_range(text, 1, CONNECTIONS_MAX))]
     pub(crate) connections: Option<usize>,
     /// Process ids of the servers, if they run on this machine, to measure their CPU time and memory
     #[arg(long, value_name = "PID,…", value_delimiter = ',')]
@@ -78,7 +78,7 @@ pub(crate) enum Connections {
 
 impl Connections {
     /// Returns the number of connections to open if `nodes` are called.
-    pub(crate) fn to(self, nodes: usize) -> usize {
+    pub(crate) fn count(self, nodes: usize) -> usize {
         match self {
             Self::Exactly(count) => count,
             Self::AtLeast(count) => count.max(nodes),
@@ -108,7 +108,7 @@ impl DurationArgs {
 
     /// Returns the TTL of leases that must outlive the run without being renewed.
     pub(crate) fn lease_ttl(self) -> Duration {
-        self.warmup() + self.measured() + TTL_BEYOND
+        self.warmup() + self.measured() + TTL_MARGIN
     }
 
     /// Adds the durations to the parameters of a report.
@@ -122,10 +122,10 @@ impl DurationArgs {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LoadArgs {
     /// Number of clients, each with one call at a time
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = tasks)]
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = parse_tasks)]
     pub(crate) clients: usize,
     #[command(flatten)]
-    pub(crate) span: DurationArgs,
+    pub(crate) duration: DurationArgs,
     #[command(flatten)]
     pub(crate) common: CommonArgs,
 }
@@ -140,28 +140,37 @@ impl LoadArgs {
     pub(crate) fn parameters(&self) -> Map<String, Value> {
         let mut parameters = Map::new();
         parameters.insert("clients".into(), self.clients.into());
-        self.span.describe(&mut parameters);
+        self.duration.describe(&mut parameters);
         parameters
     }
 }
 
 /// Parses a number of tasks.
-pub(crate) fn tasks(text: &str) -> Result<usize, String> {
-    between(text, 1, TASKS_MAX)
+pub(crate) fn parse_tasks(text: &str) -> Result<usize, String> {
+    parse_in_range(text, 1, TASKS_MAX)
 }
 
-/// Parses a number from `least` to `most`.
-pub(crate) fn between(text: &str, least: usize, most: usize) -> Result<usize, String> {
-    let number = text.parse().ok().filter(|number| (least..=most).contains(number));
-    number.ok_or_else(|| format!("invalid number {text:?}: expected {least} to {most}"))
+/// Parses a number from `min` to `max`.
+pub(crate) fn parse_in_range(text: &str, min: usize, max: usize) -> Result<usize, String> {
+    let number = text.parse().ok().filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| format!("invalid number {text:?}: expected {min} to {max}"))
+}
+
+/// Parses a number of leases.
+pub(crate) fn parse_leases(text: &str) -> Result<usize, String> {
+    parse_in_range(text, 1, usize::try_from(LEASES_MAX).unwrap_or(usize::MAX))
+}
+
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    humantime::parse_duration(text).map_err(|_| format!("invalid duration {text:?}: expected 15s, 1m30s or 250ms"))
 }
 
 /// Parses a TTL: 1 s to 24 h, in whole milliseconds.
-pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
-    let span = durations::parse(text)?;
+pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text)?;
     let allowed = Duration::from_millis(TTL_MIN_MS)..=TTL_MAX;
-    if allowed.contains(&span) && span.subsec_nanos().is_multiple_of(1_000_000) {
-        Ok(span)
+    if allowed.contains(&duration) && duration.subsec_nanos().is_multiple_of(1_000_000) {
+        Ok(duration)
     } else {
         Err(format!(
             "invalid TTL {text:?}: expected 1s to 24h, in whole milliseconds"
@@ -169,16 +178,16 @@ pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a wait of at most one hour. Longer ones are probably mistakes.
-pub(crate) fn wait(text: &str) -> Result<Duration, String> {
-    match durations::parse(text)? {
-        wait if wait <= WAIT_MAX => Ok(wait),
+/// Parses a delay of at most one hour.
+pub(crate) fn parse_delay(text: &str) -> Result<Duration, String> {
+    match parse_duration(text)? {
+        delay if delay <= WAIT_MAX => Ok(delay),
         _ => Err(format!("invalid duration {text:?}: expected at most 1h")),
     }
 }
 
 /// Returns a usage error that names the option.
-pub(crate) fn refused<T>(option: &str, problem: impl AsRef<str>) -> Result<T, Failure> {
+pub(crate) fn usage_error<T>(option: &str, problem: impl AsRef<str>) -> Result<T, Failure> {
     Err(Failure::Usage(format!("{option}: {}", problem.as_ref())))
 }
 
@@ -188,47 +197,47 @@ mod tests {
 
     #[test]
     fn out_of_range_number_is_rejected() {
-        assert_eq!(between("1", 1, 10), Ok(1));
-        assert_eq!(between("10", 1, 10), Ok(10));
+        assert_eq!(parse_in_range("1", 1, 10), Ok(1));
+        assert_eq!(parse_in_range("10", 1, 10), Ok(10));
         for text in ["0", "11", "-1", "1.5", "", "many"] {
-            let problem = between(text, 1, 10).expect_err("out of bounds");
+            let problem = parse_in_range(text, 1, 10).expect_err("out of bounds");
             assert!(problem.contains("expected 1 to 10"), "{problem}");
         }
     }
 
     #[test]
     fn invalid_ttl_is_rejected() {
-        assert_eq!(ttl("1s"), Ok(Duration::from_secs(1)));
-        assert_eq!(ttl("1500ms"), Ok(Duration::from_millis(1_500)));
-        assert_eq!(ttl("24h"), Ok(Duration::from_secs(86_400)));
+        assert_eq!(parse_ttl("1s"), Ok(Duration::from_secs(1)));
+        assert_eq!(parse_ttl("1500ms"), Ok(Duration::from_millis(1_500)));
+        assert_eq!(parse_ttl("24h"), Ok(Duration::from_secs(86_400)));
         for text in ["999ms", "25h", "1s1us", "10"] {
-            assert!(ttl(text).is_err(), "{text}");
+            assert!(parse_ttl(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn wait_is_limited_to_one_hour() {
-        assert_eq!(wait("0s"), Ok(Duration::ZERO));
-        assert_eq!(wait("1h"), Ok(WAIT_MAX));
-        assert!(wait("61m").is_err() && wait("1000000years").is_err() && wait("soon").is_err());
+        assert_eq!(parse_delay("0s"), Ok(Duration::ZERO));
+        assert_eq!(parse_delay("1h"), Ok(WAIT_MAX));
+        assert!(parse_delay("61m").is_err() && parse_delay("1000000years").is_err() && parse_delay("soon").is_err());
     }
 
     #[test]
     fn default_connects_to_each_node() {
         let mut common = CommonArgs::default();
-        assert_eq!(common.connections_for(1).to(3), 3);
-        assert_eq!(common.connections_for(128).to(3), 8);
-        assert_eq!(common.connections_for(17).to(1), 2);
+        assert_eq!(common.connections_for(1).count(3), 3);
+        assert_eq!(common.connections_for(128).count(3), 8);
+        assert_eq!(common.connections_for(17).count(1), 2);
         common.connections = Some(1);
-        assert_eq!(common.connections_for(128).to(3), 1);
+        assert_eq!(common.connections_for(128).count(3), 1);
     }
 
     #[test]
     fn leases_outlive_the_longest_run() {
-        let span = DurationArgs {
+        let duration = DurationArgs {
             seconds: SECONDS_MAX,
             warmup: WARMUP_MAX,
         };
-        assert!(span.lease_ttl() <= TTL_MAX);
+        assert!(duration.lease_ttl() <= TTL_MAX);
     }
 }

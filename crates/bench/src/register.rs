@@ -3,15 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
+use roster_api::time::duration_to_json;
 
 use crate::{
     Failure, Session,
     backend::{Backend, Connection, Lease},
     closed_loop::closed_loop,
-    durations,
     measure::{CallError, Caller, OperationStats, Report},
-    options::{LoadArgs, between, ttl},
-    run::{Bench, let_go},
+    options::{LoadArgs, parse_in_range, parse_ttl},
+    run::{Bench, remaining_instances},
 };
 
 /// Registers new instances, each with its own lease
@@ -26,10 +26,10 @@ Examples:
   roster bench register --server-pids $(pgrep -d, -f 'roster server')")]
 pub struct RegisterBench {
     /// Number of services over which the instances are spread
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| between(text, 1, 10_000))]
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| parse_in_range(text, 1, 10_000))]
     services: usize,
     /// TTL of the instances [default: a minute longer than the run]
-    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Duration>,
     #[command(flatten)]
     load: LoadArgs,
@@ -38,59 +38,59 @@ pub struct RegisterBench {
 impl RegisterBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
-        let found = self.measure(&mut bench).await;
-        bench.finish(found).await
+        let result = self.measure(&mut bench).await;
+        bench.finish(result).await
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
-        let ttl = self.ttl.unwrap_or_else(|| self.load.span.lease_ttl());
+        let ttl = self.ttl.unwrap_or_else(|| self.load.duration.lease_ttl());
         let services: Arc<[String]> = (0..self.services).map(|number| bench.service(number)).collect();
         let callers = (0..self.load.clients)
-            .map(|number| Registering {
+            .map(|number| RegisterClient {
                 connection: bench.target.connection(number),
                 services: services.clone(),
                 number,
-                sent: 0,
-                registered: 0,
+                calls: 0,
+                registrations: 0,
                 ttl,
             })
             .collect();
-        let looped = closed_loop(bench, "register", self.load.span, callers).await?;
-        let registered = looped.callers.iter().map(|caller| caller.registered).sum();
+        let result = closed_loop(bench, "register", self.load.duration, callers).await?;
+        let registrations = result.callers.iter().map(|caller| caller.registrations).sum();
         let mut parameters = self.load.parameters();
         parameters.insert("services".into(), self.services.into());
-        parameters.insert("ttl".into(), durations::json(ttl).into());
+        parameters.insert("ttl".into(), duration_to_json(ttl).into());
         let main = OperationStats {
             name: "register",
-            tally: looped.tally,
-            duration: looped.around.duration,
+            tally: result.tally,
+            duration: result.run_info.duration,
         };
-        let mut report = bench.report("register", parameters, looped.around, main);
-        report.facts.push(let_go(registered, ttl));
+        let mut report = bench.report("register", parameters, result.run_info, main);
+        report.facts.push(remaining_instances(registrations, ttl));
         Ok(report)
     }
 }
 
-struct Registering<C> {
+struct RegisterClient<C> {
     connection: C,
     services: Arc<[String]>,
     number: usize,
     /// The number of calls, including failed ones.
-    sent: usize,
+    calls: usize,
     /// The number of registered instances, including those of the warm-up.
-    registered: u64,
+    registrations: u64,
     ttl: Duration,
 }
 
-impl<C: Connection> Caller for Registering<C> {
+impl<C: Connection> Caller for RegisterClient<C> {
     async fn call(&mut self) -> Result<u64, CallError> {
         // Clients start with different services.
-        let service = &self.services[(self.number + self.sent) % self.services.len()];
-        let id = format!("{}-{}", self.number, self.sent);
-        self.sent += 1;
+        let service = &self.services[(self.number + self.calls) % self.services.len()];
+        let id = format!("{}-{}", self.number, self.calls);
+        self.calls += 1;
         let registration = self.connection.registration(service, id, None, Lease::Own(self.ttl));
         self.connection.register(registration).await?;
-        self.registered += 1;
+        self.registrations += 1;
         Ok(1)
     }
 }

@@ -29,19 +29,19 @@ pub struct RegisterSharedBench {
 impl RegisterSharedBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
-        let found = self.measure(&mut bench).await;
-        bench.finish(found).await
+        let result = self.measure(&mut bench).await;
+        bench.finish(result).await
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let callers = shared_lease::clients(bench, &self.load, None);
-        let ClosedLoopResult { tally, around, .. } =
-            closed_loop(bench, "register-shared", self.load.span, callers).await?;
+        let ClosedLoopResult { tally, run_info, .. } =
+            closed_loop(bench, "register-shared", self.load.duration, callers).await?;
         let main = OperationStats {
             name: "register",
             tally,
-            duration: around.duration,
+            duration: run_info.duration,
         };
-        Ok(bench.report("register-shared", self.load.parameters(), around, main))
+        Ok(bench.report("register-shared", self.load.parameters(), run_info, main))
     }
 }

@@ -6,13 +6,13 @@ use std::{
 };
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use roster_api::time::format_duration;
 use serde_json::{Map, Value};
 use tokio::task::JoinSet;
 
 use crate::{
     Failure, Session,
     backend::Backend,
-    durations,
     measure::{Fact, LiveCounters, OperationStats, Processes, Report, Schedule, ServerUsage, rate},
     options::{CommonArgs, Connections, WAIT_MAX},
     target::Target,
@@ -43,7 +43,7 @@ impl OwnedLeases {
 pub(crate) struct Bench<'a, B: Backend> {
     pub(crate) session: Session<'a, B>,
     pub(crate) target: Target<B::Connection>,
-    pub(crate) owned: OwnedLeases,
+    pub(crate) owned_leases: OwnedLeases,
     pub(crate) processes: Processes,
     /// The timeout of a call.
     pub(crate) timeout: Duration,
@@ -55,13 +55,13 @@ pub(crate) struct Bench<'a, B: Backend> {
 #[derive(Debug)]
 pub(crate) struct TaskResults<T> {
     pub(crate) tasks: Vec<T>,
-    pub(crate) around: RunInfo,
+    pub(crate) run_info: RunInfo,
 }
 
 /// The duration of a run, whether it was interrupted, and the resources that the servers used.
 #[derive(Clone, Debug)]
 pub(crate) struct RunInfo {
-    /// The time from the end of the warm-up until the last task ended.
+    /// The time from the end of the warm-up until the last task finished.
     pub(crate) duration: Duration,
     pub(crate) interrupted: bool,
     pub(crate) server: ServerUsage,
@@ -83,7 +83,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         let target = Target::connect(&mut session, common.to, connections, timeout).await?;
         Ok(Self {
             target,
-            owned: OwnedLeases::default(),
+            owned_leases: OwnedLeases::default(),
             processes,
             timeout,
             // A random name separates concurrent runs, and the remains of runs that were killed.
@@ -109,13 +109,13 @@ impl<'a, B: Backend> Bench<'a, B> {
     /// The run is interrupted, or the work fails.
     pub(crate) async fn set_up<T>(
         &mut self,
-        doing: &str,
+        action: &str,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        self.session.console.progress(&format!("{doing} …"), self.progress);
+        self.session.console.progress(&format!("{action} …"), self.progress);
         let result = tokio::select! {
             result = work => result,
-            Some(()) = self.session.interrupts.next() => Err(Failure::Failed(format!("interrupted while {doing}"))),
+            Some(()) = self.session.interrupts.next() => Err(Failure::Failed(format!("interrupted while {action}"))),
         };
         self.session.console.end_progress();
         result
@@ -126,60 +126,61 @@ impl<'a, B: Backend> Bench<'a, B> {
     /// # Errors
     /// A lease can't be granted, or the run is interrupted.
     pub(crate) async fn grant(&mut self, count: usize, ttl: Duration) -> Result<Vec<i64>, Failure> {
-        let (backend, owned) = (self.backend(), self.owned.clone());
+        let (backend, owned_leases) = (self.backend(), self.owned_leases.clone());
         let grants = stream::iter(0..count)
             .map(|_| backend.grant(ttl))
             .buffer_unordered(CONCURRENT_CALLS)
-            .inspect_ok(|&lease_id| owned.add(lease_id))
+            .inspect_ok(|&lease_id| owned_leases.add(lease_id))
             .try_collect();
         self.set_up(&format!("granting leases ({count})"), grants).await
     }
 
-    /// Waits until all tasks end, and prints the progress. An interrupt ends the tasks early.
+    /// Waits until all tasks finish, and prints the progress. An interrupt stops the tasks early.
     ///
     /// # Errors
     /// The run is interrupted a second time, or a task panics.
     pub(crate) async fn run_tasks<T: 'static>(
         &mut self,
-        what: &str,
+        workload: &str,
         schedule: &Schedule,
-        live: &[Arc<LiveCounters>],
+        counters: &[Arc<LiveCounters>],
         mut tasks: JoinSet<T>,
     ) -> Result<TaskResults<T>, Failure> {
-        let mut begin = None;
-        let mut ended = Vec::with_capacity(tasks.len());
+        let mut start_usage = None;
+        let mut results = Vec::with_capacity(tasks.len());
         let mut interrupted = false;
         let mut last_progress = (Instant::now(), 0);
         let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         while !tasks.is_empty() {
             tokio::select! {
                 Some(task) = tasks.join_next() => {
-                    ended.push(task.map_err(|error| Failure::Failed(format!("a task failed: {error}")))?);
+                    results.push(task.map_err(|error| Failure::Failed(format!("a task failed: {error}")))?);
                 }
-                () = tokio::time::sleep_until(schedule.measured_from().into()), if begin.is_none() => {
-                    begin = Some(self.processes.usage());
+                () = tokio::time::sleep_until(schedule.measured_from().into()), if start_usage.is_none() => {
+                    start_usage = Some(self.processes.usage());
                 }
                 Some(()) = self.session.interrupts.next() => {
                     if std::mem::replace(&mut interrupted, true) {
-                        let left = "instances with their own leases remain until they expire";
-                        return Err(Failure::Failed(format!("interrupted again before {what} had stopped; {left}")));
+                        let advice = "instances with their own leases remain until they expire";
+                        return Err(Failure::Failed(format!("interrupted again while stopping {workload}; {advice}")));
                     }
                     schedule.stop();
                 }
                 _ = ticks.tick() => {
-                    let (done, failed) = LiveCounters::of_all(live);
-                    let since = std::mem::replace(&mut last_progress, (Instant::now(), done));
-                    let pace = done.saturating_sub(since.1) as f64 / since.0.elapsed().as_secs_f64();
-                    let line = format!("{what}: {}: {done} done, {}/s, {failed} failed", schedule.progress(), rate(pace));
+                    let (done, failed) = LiveCounters::totals(counters);
+                    let previous = std::mem::replace(&mut last_progress, (Instant::now(), done));
+                    let throughput = done.saturating_sub(previous.1) as f64 / previous.0.elapsed().as_secs_f64();
+                    let (progress, throughput) = (schedule.progress(), rate(throughput));
+                    let line = format!("{workload}: {progress}: {done} done, {throughput}/s, {failed} failed");
                     self.session.console.progress(&line, self.progress);
                 }
             }
         }
         self.session.console.end_progress();
-        let server = self.processes.usage_since(begin);
+        let server = self.processes.usage_since(start_usage);
         Ok(TaskResults {
-            tasks: ended,
-            around: RunInfo {
+            tasks: results,
+            run_info: RunInfo {
                 duration: schedule.measured(),
                 interrupted,
                 server,
@@ -192,7 +193,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         &self,
         workload: &'static str,
         mut parameters: Map<String, Value>,
-        around: RunInfo,
+        run_info: RunInfo,
         main: OperationStats,
     ) -> Report {
         self.target.describe(&mut parameters);
@@ -200,11 +201,11 @@ impl<'a, B: Backend> Bench<'a, B> {
         Report {
             workload,
             parameters,
-            interrupted: around.interrupted,
+            interrupted: run_info.interrupted,
             main,
             others: Vec::new(),
             facts: Vec::new(),
-            server: around.server,
+            server: run_info.server,
             violation: None,
         }
     }
@@ -213,10 +214,10 @@ impl<'a, B: Backend> Bench<'a, B> {
     ///
     /// # Errors
     /// The run failed, or the report shows a failure.
-    pub(crate) async fn finish(mut self, found: Result<Report, Failure>) -> Result<(), Failure> {
-        let result = found.and_then(|report| {
+    pub(crate) async fn finish(mut self, result: Result<Report, Failure>) -> Result<(), Failure> {
+        let result = result.and_then(|report| {
             self.session.console.report(&report);
-            report.judge()
+            report.check()
         });
         self.clean_up().await;
         result
@@ -224,40 +225,40 @@ impl<'a, B: Backend> Bench<'a, B> {
 
     /// Revokes the run's leases, which removes the instances under them.
     async fn clean_up(&mut self) {
-        let leases = self.owned.take();
+        let leases = self.owned_leases.take();
         let (backend, count) = (self.backend(), leases.len());
         if count == 0 {
             return;
         }
-        let mut revoked = 0_usize;
+        let mut revoked_count = 0_usize;
         let mut problem = None;
         let work = async {
-            let mut answers = stream::iter(leases)
+            let mut results = stream::iter(leases)
                 .map(|lease_id| backend.revoke(lease_id))
                 .buffer_unordered(CONCURRENT_CALLS);
-            while let Some(answer) = answers.next().await {
-                match answer {
-                    Ok(()) => revoked += 1,
+            while let Some(result) = results.next().await {
+                match result {
+                    Ok(()) => revoked_count += 1,
                     Err(error) => problem = Some(error.to_string()),
                 }
             }
             Ok(())
         };
-        let interrupted = self.set_up(&format!("revoking leases ({count})"), work).await;
-        if let Some(problem) = interrupted.err().map(|failure| failure.to_string()).or(problem) {
-            let left = count - revoked;
+        let result = self.set_up(&format!("revoking leases ({count})"), work).await;
+        if let Some(problem) = result.err().map(|failure| failure.to_string()).or(problem) {
+            let remaining = count - revoked_count;
             self.session.console.note(&format!(
-                "cannot revoke {left} leases, which will expire instead: {problem}"
+                "cannot revoke {remaining} leases, which will expire instead: {problem}"
             ));
         }
     }
 }
 
 /// Reports the instances that remain after the run until their leases expire.
-pub(crate) fn let_go(count: u64, ttl: Duration) -> Fact {
+pub(crate) fn remaining_instances(count: u64, ttl: Duration) -> Fact {
     let line = format!(
         "{count} instances remain and expire within {} of their registration",
-        durations::exact(ttl)
+        format_duration(ttl)
     );
     Fact::new("let_go", count, line)
 }
@@ -268,10 +269,10 @@ mod tests {
 
     #[test]
     fn owned_leases_are_taken_once() {
-        let owned = OwnedLeases::default();
-        owned.clone().add(7);
-        owned.add(8);
-        assert_eq!(owned.take(), [7, 8]);
-        assert!(owned.take().is_empty());
+        let owned_leases = OwnedLeases::default();
+        owned_leases.clone().add(7);
+        owned_leases.add(8);
+        assert_eq!(owned_leases.take(), [7, 8]);
+        assert!(owned_leases.take().is_empty());
     }
 }

@@ -23,8 +23,8 @@ pub trait Console: Send {
     /// Prints a warning.
     fn note(&mut self, text: &str);
 
-    /// Shows the progress. `forced` is the value of `--progress`.
-    fn progress(&mut self, text: &str, forced: bool);
+    /// Shows the progress. `force` is the value of `--progress`.
+    fn progress(&mut self, text: &str, force: bool);
 
     /// Removes the progress from the terminal.
     fn end_progress(&mut self) {}

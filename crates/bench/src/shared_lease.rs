@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct SharedLease {
     ttl: Duration,
-    owned: OwnedLeases,
+    owned_leases: OwnedLeases,
     lease_id: i64,
     /// The number of instances that the lease can still take, or 0 if there is no lease yet.
     capacity: u64,
@@ -23,10 +23,10 @@ pub(crate) struct SharedLease {
 
 impl SharedLease {
     /// Creates the handle without a lease. The first call of [`Self::ensure_capacity`] grants one.
-    pub(crate) fn new(ttl: Duration, owned: OwnedLeases) -> Self {
+    pub(crate) fn new(ttl: Duration, owned_leases: OwnedLeases) -> Self {
         Self {
             ttl,
-            owned,
+            owned_leases,
             lease_id: 0,
             capacity: 0,
         }
@@ -37,26 +37,26 @@ impl SharedLease {
         self.lease_id
     }
 
-    /// Grants a new lease if the current one can't take `wanted` more instances.
+    /// Grants a new lease if the current one can't take `count` more instances.
     pub(crate) async fn ensure_capacity(
         &mut self,
         connection: &mut impl Connection,
-        wanted: u64,
+        count: u64,
     ) -> Result<(), CallError> {
-        if self.capacity < wanted {
+        if self.capacity < count {
             self.lease_id = connection.grant(self.ttl).await?;
             self.capacity = INSTANCES_PER_LEASE_MAX;
-            self.owned.add(self.lease_id);
+            self.owned_leases.add(self.lease_id);
         }
         Ok(())
     }
 
-    /// Records that `taken` instances were sent with the lease.
-    pub(crate) fn use_capacity(&mut self, taken: u64) {
-        self.capacity = self.capacity.saturating_sub(taken);
+    /// Records that `count` instances were sent with the lease.
+    pub(crate) fn use_capacity(&mut self, count: u64) {
+        self.capacity = self.capacity.saturating_sub(count);
     }
 
-    /// Abandons the lease after an error, which it may have caused. The next instances get a new one.
+    /// Abandons the lease after an error, because the lease may be the cause. The next instances get a new one.
     pub(crate) fn abandon(&mut self) {
         self.capacity = 0;
     }
@@ -71,7 +71,7 @@ pub(crate) fn clients<B: Backend>(
     (0..load.clients)
         .map(|number| SharedLeaseClient {
             connection: bench.target.connection(number),
-            lease: SharedLease::new(load.span.lease_ttl(), bench.owned.clone()),
+            lease: SharedLease::new(load.duration.lease_ttl(), bench.owned_leases.clone()),
             service: bench.service(number),
             batch,
             next_id: 1,

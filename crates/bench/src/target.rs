@@ -15,10 +15,6 @@ use crate::{
 
 /// The timeout of status requests and of connection attempts.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The interval and the timeout of HTTP/2 pings. They are the same as in the client library, so the servers have to
-/// answer as many pings as in production.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The connections to the nodes that a run calls.
 #[derive(Clone, Debug)]
@@ -39,15 +35,15 @@ impl<C: Connection> Target<C> {
         connections: Connections,
         timeout: Duration,
     ) -> Result<Self, Failure> {
-        let (known, absent) = members(&session.backend).await?;
-        for (endpoint, error) in absent {
+        let (reachable, unreachable) = members(&session.backend).await?;
+        for (endpoint, error) in unreachable {
             session
                 .console
                 .note(&format!("ignoring {endpoint}, which does not respond: {error}"));
         }
-        let members = select(known, to)?;
-        let count = connections.to(members.len());
-        let channels = try_join_all((0..count).map(|at| channel(&members[at % members.len()].endpoint))).await?;
+        let members = select(reachable, to)?;
+        let count = connections.count(members.len());
+        let channels = try_join_all((0..count).map(|index| channel(&members[index % members.len()].endpoint))).await?;
         let connections = channels
             .into_iter()
             .map(|channel| session.backend.connection(channel, timeout));
@@ -85,25 +81,25 @@ impl<C: Connection> Target<C> {
 /// No node responds.
 pub(crate) async fn members(backend: &impl Backend) -> Result<(Vec<Member>, Vec<(Endpoint, Failure)>), Failure> {
     let endpoints = backend.endpoints();
-    let answers = join_all(endpoints.iter().map(|endpoint| backend.member(endpoint))).await;
-    let (mut known, mut absent) = (Vec::new(), Vec::new());
-    for (endpoint, answer) in endpoints.iter().zip(answers) {
-        match answer {
-            Ok(member) => known.push(member),
-            Err(error) => absent.push((endpoint.clone(), error)),
+    let results = join_all(endpoints.iter().map(|endpoint| backend.member(endpoint))).await;
+    let (mut reachable, mut unreachable) = (Vec::new(), Vec::new());
+    for (endpoint, result) in endpoints.iter().zip(results) {
+        match result {
+            Ok(member) => reachable.push(member),
+            Err(error) => unreachable.push((endpoint.clone(), error)),
         }
     }
-    if known.is_empty()
-        && let Some((_, error)) = absent.pop()
+    if reachable.is_empty()
+        && let Some((_, error)) = unreachable.pop()
     {
         return Err(error);
     }
-    Ok((known, absent))
+    Ok((reachable, unreachable))
 }
 
 /// Returns the nodes that match `to`.
-fn select(known: Vec<Member>, to: NodeSelection) -> Result<Vec<Member>, Failure> {
-    let chosen: Vec<Member> = known
+fn select(reachable: Vec<Member>, to: NodeSelection) -> Result<Vec<Member>, Failure> {
+    let selection: Vec<Member> = reachable
         .into_iter()
         .filter(|member| match to {
             NodeSelection::Leader => member.is_leader,
@@ -111,8 +107,8 @@ fn select(known: Vec<Member>, to: NodeSelection) -> Result<Vec<Member>, Failure>
             NodeSelection::All => true,
         })
         .collect();
-    match (chosen.is_empty(), to) {
-        (false, _) => Ok(chosen),
+    match (selection.is_empty(), to) {
+        (false, _) => Ok(selection),
         (true, NodeSelection::Leader) => Err(Failure::Unavailable(
             "--to leader: none of the nodes in --endpoints is the leader".into(),
         )),
@@ -124,33 +120,29 @@ fn select(known: Vec<Member>, to: NodeSelection) -> Result<Vec<Member>, Failure>
 
 /// Opens a separate connection to a node.
 async fn channel(endpoint: &Endpoint) -> Result<Channel, Failure> {
-    let failed = |error: tonic::transport::Error| {
-        let failed: &dyn std::error::Error = &error;
-        let cause = failed.source().map(ToString::to_string).unwrap_or_default();
+    let to_failure = |error: tonic::transport::Error| {
+        let cause = std::error::Error::source(&error)
+            .map(ToString::to_string)
+            .unwrap_or_default();
         Failure::Unavailable(format!("cannot connect to {endpoint}: {error} {cause}"))
     };
     transport_endpoint(endpoint)
-        .map_err(failed)?
+        .map_err(to_failure)?
         .connect()
         .await
-        .map_err(failed)
+        .map_err(to_failure)
 }
 
-/// Returns a node's address with the settings for connections.
+/// Returns a node's address with the client library's transport settings, so that servers see realistic pings.
 pub fn transport_endpoint(endpoint: &Endpoint) -> Result<Uri, tonic::transport::Error> {
-    let uri = Uri::from_shared(format!("http://{endpoint}"))?
-        .connect_timeout(STATUS_TIMEOUT)
-        .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .tcp_nodelay(true);
-    Ok(uri)
+    endpoint.transport(STATUS_TIMEOUT)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn three() -> Vec<Member> {
+    fn three_members() -> Vec<Member> {
         ["n1", "n2", "n3"]
             .map(|name| Member {
                 endpoint: name.parse().expect("valid endpoint"),
@@ -161,8 +153,8 @@ mod tests {
     }
 
     fn names(to: NodeSelection) -> Vec<String> {
-        let chosen = select(three(), to).expect("some nodes match");
-        chosen.into_iter().map(|member| member.name).collect()
+        let selection = select(three_members(), to).expect("some nodes match");
+        selection.into_iter().map(|member| member.name).collect()
     }
 
     #[test]
@@ -174,11 +166,11 @@ mod tests {
 
     #[test]
     fn error_without_matching_node_names_option() {
-        let followers = three().into_iter().filter(|member| !member.is_leader).collect();
+        let followers = three_members().into_iter().filter(|member| !member.is_leader).collect();
         let failure = select(followers, NodeSelection::Leader).expect_err("no leader");
         assert!(matches!(failure, Failure::Unavailable(_)));
         assert!(failure.to_string().contains("--to leader"));
-        let leader = three().into_iter().filter(|member| member.is_leader).collect();
+        let leader = three_members().into_iter().filter(|member| member.is_leader).collect();
         assert!(
             select(leader, NodeSelection::Follower).is_err_and(|failure| failure.to_string().contains("--to follower"))
         );

@@ -28,7 +28,7 @@ impl Clock {
     }
 }
 
-/// A time on one of the clocks. Times of different clocks must not be compared: their order means nothing.
+/// A point in time on a [`Clock`]. Moments from different clocks must not be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment(Reading);
 
@@ -69,10 +69,7 @@ fn since_boot() -> Duration {
     let clock = ClockId::Boottime;
     #[cfg(not(target_os = "linux"))]
     let clock = ClockId::Monotonic;
-    let time = clock_gettime(clock);
-    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
-    let nanos = u32::try_from(time.tv_nsec).unwrap_or(0);
-    Duration::new(seconds, nanos)
+    clock_gettime(clock).try_into().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,17 +1,22 @@
 //! The endpoints of a cluster, as given in `--endpoints` or `ROSTER_ENDPOINTS`.
 //!
-//! Endpoints are separated by commas: `10.0.0.1:7400,10.0.0.2:7400`. The default port is 7400. A port alone belongs to
+//! Endpoints are separated by commas: `10.0.0.1:7400,10.0.0.2:7400`. The default port is 7400. A bare port reuses
 //! the preceding host, so `127.0.0.1:7400,7401,7402` are three nodes on one machine. IPv6 addresses are written in
 //! brackets.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, net::Ipv6Addr, str::FromStr, time::Duration};
+
+use tonic::transport;
 
 /// The endpoints of a cluster on this machine, used if none are given.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,7401,7402";
-/// The port of an endpoint that has none.
-const DEFAULT_PORT: u16 = 7400;
+const DEFAULT_PORT: &str = "7400";
 /// The maximum number of endpoints. A cluster has few nodes, but a list may contain old and new addresses of each.
 const ENDPOINTS_MAX: usize = 64;
+/// The interval between HTTP/2 pings. Without pings, a stream would wait forever on a dead connection.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout of a ping. It is longer than the usual stalls of a busy machine.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An invalid endpoint, or an invalid list of endpoints.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,9 +30,9 @@ pub enum EndpointError {
     /// The port isn't a number from 1 to 65535.
     #[error("invalid endpoint {0:?}: expected host:port with a port from 1 to 65535")]
     Port(String),
-    /// A port alone that has no preceding host.
-    #[error("invalid endpoint {0:?}: a port alone must follow a host:port")]
-    PortAlone(String),
+    /// A bare port without a preceding host.
+    #[error("invalid endpoint {0:?}: a bare port must follow a host:port")]
+    MissingHost(String),
     /// An IPv6 address without brackets.
     #[error("invalid endpoint {0:?}: IPv6 addresses need brackets, as in [::1]:7400")]
     Brackets(String),
@@ -59,82 +64,88 @@ impl Endpoint {
         self.port
     }
 
-    fn parse(text: &str, host_before: Option<&str>) -> Result<Self, EndpointError> {
-        let bare = without_scheme(text)?;
-        let alone = bare.strip_prefix(':').unwrap_or(bare);
-        if !alone.is_empty() && alone.bytes().all(|b| b.is_ascii_digit()) {
-            let host = host_before.ok_or_else(|| EndpointError::PortAlone(text.into()))?;
-            return Ok(Self {
-                host: host.into(),
-                port: port(alone, text)?,
-            });
-        }
-        if let Some(rest) = bare.strip_prefix('[') {
-            let (host, tail) = rest
-                .split_once(']')
-                .ok_or_else(|| EndpointError::Brackets(text.into()))?;
-            host.parse::<std::net::Ipv6Addr>()
-                .map_err(|_| EndpointError::Host(text.into()))?;
-            let port = match tail.strip_prefix(':') {
-                Some(number) => port(number, text)?,
-                None if tail.is_empty() => DEFAULT_PORT,
-                None => return Err(EndpointError::Port(text.into())),
-            };
-            return Ok(Self {
-                host: host.into(),
-                port,
-            });
-        }
-        let (host, port) = match bare.split_once(':') {
-            Some((_, tail)) if tail.contains(':') => return Err(EndpointError::Brackets(text.into())),
-            Some((host, number)) => (host, port(number, text)?),
-            None => (bare, DEFAULT_PORT),
+    /// Returns the transport settings with which clients connect to this endpoint. Fails if the host is invalid in a
+    /// URI.
+    pub fn transport(&self, connect_timeout: Duration) -> Result<transport::Endpoint, transport::Error> {
+        Ok(transport::Endpoint::from_shared(format!("http://{self}"))?
+            .connect_timeout(connect_timeout)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .tcp_nodelay(true))
+    }
+
+    fn parse(text: &str, previous_host: Option<&str>) -> Result<Self, EndpointError> {
+        let authority = match text.split_once("://") {
+            None if text.is_empty() => return Err(EndpointError::Empty),
+            None => text,
+            Some(("http", rest)) => rest.strip_suffix('/').unwrap_or(rest),
+            Some(_) => return Err(EndpointError::Scheme(text.into())),
         };
-        let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
-        if host.is_empty() || !host.bytes().all(allowed) {
-            return Err(EndpointError::Host(text.into()));
+        let bare_port = authority.strip_prefix(':').unwrap_or(authority);
+        let (host, port) = if is_number(bare_port) {
+            let host = previous_host.ok_or_else(|| EndpointError::MissingHost(text.into()))?;
+            (host, bare_port)
+        } else {
+            split_host_port(authority).map_err(|error| error(text.into()))?
+        };
+        match port.parse() {
+            Ok(number @ 1..) if is_number(port) => Ok(Self {
+                host: host.into(),
+                port: number,
+            }),
+            _ => Err(EndpointError::Port(text.into())),
         }
-        Ok(Self {
-            host: host.into(),
-            port,
-        })
     }
 }
 
-fn without_scheme(text: &str) -> Result<&str, EndpointError> {
-    match text.split_once("://") {
-        None => Ok(text),
-        Some(("http", rest)) => Ok(rest.strip_suffix('/').unwrap_or(rest)),
-        Some(_) => Err(EndpointError::Scheme(text.into())),
+/// A variant of [`EndpointError`] that takes the invalid text.
+type ErrorVariant = fn(String) -> EndpointError;
+
+/// Splits `HOST[:PORT]` and validates the host.
+fn split_host_port(authority: &str) -> Result<(&str, &str), ErrorVariant> {
+    if let Some(rest) = authority.strip_prefix('[') {
+        return match rest.split_once(']') {
+            None => Err(EndpointError::Brackets),
+            Some((host, _)) if host.parse::<Ipv6Addr>().is_err() => Err(EndpointError::Host),
+            Some((host, "")) => Ok((host, DEFAULT_PORT)),
+            Some((host, suffix)) if suffix.starts_with(':') => Ok((host, &suffix[1..])),
+            Some(_) => Err(EndpointError::Port),
+        };
+    }
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_');
+    match authority.split_once(':').unwrap_or((authority, DEFAULT_PORT)) {
+        (_, port) if port.contains(':') => Err(EndpointError::Brackets),
+        (host, _) if host.is_empty() || !host.bytes().all(is_allowed) => Err(EndpointError::Host),
+        parts => Ok(parts),
     }
 }
 
-fn port(number: &str, whole: &str) -> Result<u16, EndpointError> {
-    number
-        .parse::<u16>()
-        .ok()
-        .filter(|&port| port > 0)
-        .ok_or_else(|| EndpointError::Port(whole.into()))
+/// Returns whether `text` consists of digits. Unlike `u16::from_str`, this rejects a leading `+`.
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
+}
+
+/// Formats `host:port`, with brackets around an IPv6 address.
+#[must_use]
+pub fn host_port(host: &str, port: i32) -> String {
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 impl FromStr for Endpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
-        if text.is_empty() {
-            return Err(EndpointError::Empty);
-        }
         Self::parse(text, None)
     }
 }
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(f, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(f, "{}:{}", self.host, self.port)
-        }
+        f.write_str(&host_port(&self.host, self.port.into()))
     }
 }
 
@@ -172,12 +183,7 @@ impl FromStr for Endpoints {
             return Err(EndpointError::TooMany(count));
         }
         for item in text.split(',') {
-            let item = item.trim();
-            if item.is_empty() {
-                return Err(EndpointError::Empty);
-            }
-            let host_before = endpoints.last().map(Endpoint::host);
-            let endpoint = Endpoint::parse(item, host_before)?;
+            let endpoint = Endpoint::parse(item.trim(), endpoints.last().map(Endpoint::host))?;
             if !endpoints.contains(&endpoint) {
                 endpoints.push(endpoint);
             }
@@ -188,11 +194,8 @@ impl FromStr for Endpoints {
 
 impl fmt::Display for Endpoints {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, endpoint) in self.0.iter().enumerate() {
-            let comma = if position > 0 { "," } else { "" };
-            write!(f, "{comma}{endpoint}")?;
-        }
-        Ok(())
+        let endpoints: Vec<String> = self.0.iter().map(Endpoint::to_string).collect();
+        f.write_str(&endpoints.join(","))
     }
 }
 
@@ -200,7 +203,7 @@ impl fmt::Display for Endpoints {
 mod tests {
     use super::*;
 
-    fn printed(text: &str) -> Result<String, EndpointError> {
+    fn normalize(text: &str) -> Result<String, EndpointError> {
         text.parse::<Endpoints>().map(|endpoints| endpoints.to_string())
     }
 
@@ -216,7 +219,7 @@ mod tests {
             ("http://n1:7400/", "n1:7400"),
             ("n1:7400,n1:7400", "n1:7400"),
         ] {
-            assert_eq!(printed(text).as_deref(), Ok(expected), "{text}");
+            assert_eq!(normalize(text).as_deref(), Ok(expected), "{text}");
         }
     }
 
@@ -226,9 +229,10 @@ mod tests {
         for (text, expected) in [
             ("", E::Empty),
             ("n1:7400,", E::Empty),
-            ("7400", E::PortAlone("7400".into())),
+            ("7400", E::MissingHost("7400".into())),
             ("n1:0", E::Port("n1:0".into())),
             ("n1:65536", E::Port("n1:65536".into())),
+            ("n1:+80", E::Port("n1:+80".into())),
             ("n1:http", E::Port("n1:http".into())),
             ("::1", E::Brackets("::1".into())),
             ("[::1", E::Brackets("[::1".into())),
@@ -236,8 +240,8 @@ mod tests {
             ("n 1:7400", E::Host("n 1:7400".into())),
             ("https://n1:7400", E::Scheme("https://n1:7400".into())),
         ] {
-            assert_eq!(printed(text), Err(expected), "{text}");
+            assert_eq!(normalize(text), Err(expected), "{text}");
         }
-        assert!(matches!(printed(&"n1:1,".repeat(70)), Err(E::TooMany(71))));
+        assert!(matches!(normalize(&"n1:1,".repeat(70)), Err(E::TooMany(71))));
     }
 }

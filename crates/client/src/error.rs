@@ -1,82 +1,181 @@
-//! The errors of calls, and what they reveal about the effect of a write.
+//! The error of a call, and its classification for retries.
 
-use std::{error::Error as _, time::Duration};
+use std::{error::Error as StdError, fmt, iter, time::Duration};
 
-use roster_api::error::{ApiError, Reason, WriteOutcome};
+use roster_api::{
+    error::{ApiError, Reason, WriteOutcome},
+    time::format_duration,
+};
 use tonic::{Code, ConnectError, Status, TimeoutExpired};
 
 /// A failed call.
-#[derive(Clone, Debug, thiserror::Error)]
-pub enum Error {
-    /// The node returned an error with a Roster reason.
-    #[error("{}: {}", detail.reason.name(), detail.message)]
-    Api {
-        /// The node, `host:port`.
-        endpoint: String,
-        /// The error's reason, message and details.
-        detail: Box<ApiError>,
-    },
-    /// The server returned an error without a known reason. It may not be a Roster node, or may run a newer release.
-    #[error("{endpoint} returned {}: {message}", code_name(*code))]
-    Grpc {
-        /// The server, `host:port`.
-        endpoint: String,
-        /// The gRPC code of the error.
-        code: Code,
-        /// The message of the error.
-        message: String,
-        /// For a write: whether it may have been applied.
-        outcome: Option<WriteOutcome>,
-    },
-    /// The connection failed, so nothing was sent.
-    #[error("cannot connect to {endpoint}: {problem}")]
-    Unreachable {
-        /// The node, `host:port`.
-        endpoint: String,
-        /// The reason, usually from the operating system.
-        problem: String,
-        /// For a write: whether an earlier attempt may have been applied.
-        outcome: Option<WriteOutcome>,
-    },
-    /// The connection or a stream on it was lost before the response arrived.
-    #[error("connection to {endpoint} lost: {problem}")]
-    ConnectionLost {
-        /// The node, `host:port`.
-        endpoint: String,
-        /// The reason.
-        problem: String,
-        /// For a write: whether it may have been applied.
-        outcome: Option<WriteOutcome>,
-    },
-    /// No response arrived in time.
-    #[error("no response from {endpoint} within {}", humantime::format_duration(rounded(*waited)))]
-    Timeout {
-        /// The last node that was tried, `host:port`.
-        endpoint: String,
-        /// The time that the client waited.
-        waited: Duration,
-        /// For a write: whether it may have been applied.
-        outcome: Option<WriteOutcome>,
-    },
-    /// The response lacks something that the API guarantees.
-    #[error("incomplete response from {endpoint}: {missing} is missing")]
-    Incomplete {
-        /// The node, `host:port`.
-        endpoint: String,
-        /// The missing part.
-        missing: &'static str,
-    },
-    /// The pages of a list expired in every attempt to read it completely.
-    #[error("cannot read the whole list: its pages expired in {attempts} attempts")]
-    PagesExpired {
-        /// The number of attempts.
-        attempts: u32,
-    },
+#[derive(Clone, Debug)]
+pub struct Error {
+    /// The `host:port` of the node that was called.
+    pub endpoint: String,
+    /// The cause of the failure.
+    pub kind: ErrorKind,
+    /// The outcome of a write, unless `kind` is `Api`, which has a field for it.
+    outcome: Option<WriteOutcome>,
 }
 
-/// Rounds down to whole milliseconds for messages.
-fn rounded(duration: Duration) -> Duration {
-    Duration::from_millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+/// The cause of a failed call.
+#[derive(Clone, Debug)]
+pub enum ErrorKind {
+    /// The node returned an error with a Roster reason.
+    Api(Box<ApiError>),
+    /// The server returned a status without a known reason. It may not be a Roster node, or may run a newer release.
+    Grpc(Code, String),
+    /// Connecting failed, so nothing was sent.
+    Unreachable(String),
+    /// The connection or stream broke before the response arrived.
+    ConnectionLost(String),
+    /// No response arrived within this duration.
+    Timeout(Duration),
+    /// The response lacks the named part, which the API guarantees.
+    Incomplete(&'static str),
+    /// The page token expired in each of this many attempts to read a whole list.
+    PagesExpired(u32),
+}
+
+impl StdError for Error {}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let endpoint = &self.endpoint;
+        match &self.kind {
+            ErrorKind::Api(detail) => write!(f, "{}: {}", detail.reason.name(), detail.message),
+            ErrorKind::Grpc(code, message) => write!(f, "{endpoint} returned {}: {message}", code_name(*code)),
+            ErrorKind::Unreachable(cause) => write!(f, "cannot connect to {endpoint}: {cause}"),
+            ErrorKind::ConnectionLost(cause) => write!(f, "connection to {endpoint} lost: {cause}"),
+            ErrorKind::Timeout(limit) => write!(f, "no response from {endpoint} within {}", format_duration(*limit)),
+            ErrorKind::Incomplete(part) => write!(f, "incomplete response from {endpoint}: {part} is missing"),
+            ErrorKind::PagesExpired(count) => write!(f, "cannot read the whole list: page token expired {count} times"),
+        }
+    }
+}
+
+impl ErrorKind {
+    /// Classifies a status from a server or from tonic itself. `elapsed` is the duration of the attempt.
+    #[must_use]
+    pub fn from_status(status: &Status, elapsed: Duration) -> Self {
+        if let Some(detail) = ApiError::from_status(status) {
+            return Self::Api(Box::new(detail));
+        }
+        // Local errors have a source. A status from the server has none.
+        let sources = || iter::successors(status.source(), |&error| error.source());
+        match sources().last() {
+            Some(_) if sources().any(<dyn StdError>::is::<TimeoutExpired>) => Self::Timeout(elapsed),
+            Some(cause) if sources().any(<dyn StdError>::is::<ConnectError>) => Self::Unreachable(cause.to_string()),
+            Some(cause) => Self::ConnectionLost(cause.to_string()),
+            None if status.code() == Code::DeadlineExceeded => Self::Timeout(elapsed),
+            None => Self::Grpc(status.code(), status.message().into()),
+        }
+    }
+}
+
+impl Error {
+    /// Creates the error of a call to `endpoint`.
+    #[must_use]
+    pub fn new(endpoint: impl fmt::Display, kind: ErrorKind) -> Self {
+        Self {
+            endpoint: endpoint.to_string(),
+            kind,
+            outcome: None,
+        }
+    }
+
+    /// Sets the combined outcome of all attempts of a write.
+    #[must_use]
+    pub fn with_outcome(mut self, outcome: WriteOutcome) -> Self {
+        match &mut self.kind {
+            ErrorKind::Api(detail) => detail.outcome = Some(outcome),
+            _ => self.outcome = Some(outcome),
+        }
+        self
+    }
+
+    /// Returns the gRPC code of the error.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        match &self.kind {
+            ErrorKind::Api(detail) => detail.reason.code(),
+            ErrorKind::Grpc(code, _) => *code,
+            ErrorKind::Unreachable(_) | ErrorKind::ConnectionLost(_) => Code::Unavailable,
+            ErrorKind::Timeout(_) => Code::DeadlineExceeded,
+            ErrorKind::Incomplete(_) => Code::Internal,
+            ErrorKind::PagesExpired(_) => Code::Aborted,
+        }
+    }
+
+    /// Returns the Roster reason, if the node returned one.
+    #[must_use]
+    pub fn reason(&self) -> Option<Reason> {
+        self.detail().map(|detail| detail.reason)
+    }
+
+    /// Returns the reason, message and details that the node returned, if any.
+    #[must_use]
+    pub fn detail(&self) -> Option<&ApiError> {
+        match &self.kind {
+            ErrorKind::Api(detail) => Some(detail),
+            _ => None,
+        }
+    }
+
+    /// Returns the outcome of a failed write, or `None` for other errors.
+    #[must_use]
+    pub fn outcome(&self) -> Option<WriteOutcome> {
+        self.detail().map_or(self.outcome, |detail| detail.outcome)
+    }
+
+    /// Returns whether the cluster is unavailable: no connection, no leader or no quorum.
+    #[must_use]
+    pub fn is_unavailable(&self) -> bool {
+        self.code() == Code::Unavailable
+    }
+
+    /// Returns whether an immediate retry on another node may succeed.
+    pub(crate) fn is_retryable(&self) -> bool {
+        matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded)
+            || matches!(self.reason(), Some(Reason::Overloaded | Reason::TooManyWatches))
+    }
+
+    /// Returns whether the request can never succeed, so that a registration or a watch must give up.
+    pub(crate) fn is_permanent(&self) -> bool {
+        match self.code() {
+            // The format becomes active once all nodes are upgraded.
+            Code::FailedPrecondition => self.reason() != Some(Reason::FormatNotActive),
+            Code::InvalidArgument | Code::OutOfRange => true,
+            _ => self.is_method_denied() || matches!(self.kind, ErrorKind::Incomplete(_)),
+        }
+    }
+
+    /// Returns whether the server doesn't implement the method, or doesn't allow this client to call it.
+    pub(crate) fn is_method_denied(&self) -> bool {
+        matches!(
+            self.code(),
+            Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied
+        )
+    }
+
+    /// Returns whether this attempt of a write certainly wasn't applied.
+    pub(crate) fn is_not_applied(&self) -> bool {
+        match &self.kind {
+            ErrorKind::Unreachable(_) => true,
+            ErrorKind::Api(detail) => match detail.outcome {
+                Some(outcome) => outcome == WriteOutcome::NotApplied,
+                // A node reports no outcome if it rejects a request before proposing it.
+                None => !matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded),
+            },
+            _ => self.is_method_denied() || self.code() == Code::InvalidArgument,
+        }
+    }
+
+    /// Returns whether the state machine rejected a write.
+    pub(crate) fn is_rejection(&self) -> bool {
+        self.reason().is_some_and(Reason::is_rejection)
+    }
 }
 
 /// Returns the name of a gRPC code as in the gRPC documentation, such as `NOT_FOUND`.
@@ -103,232 +202,16 @@ pub fn code_name(code: Code) -> &'static str {
     }
 }
 
-impl Error {
-    pub(crate) fn unreachable(endpoint: String, problem: String) -> Self {
-        Self::Unreachable {
-            endpoint,
-            problem,
-            outcome: None,
-        }
-    }
-
-    /// Returns the error for a stream that the node closed without a status.
-    pub(crate) fn ended(endpoint: String) -> Self {
-        Self::ConnectionLost {
-            endpoint,
-            problem: "the node closed the stream".into(),
-            outcome: None,
-        }
-    }
-
-    /// Converts a status from `endpoint` or from tonic itself. `waited` is the duration of the attempt.
-    #[must_use]
-    pub fn from_status(status: &Status, endpoint: String, waited: Duration) -> Self {
-        if let Some(detail) = ApiError::from_status(status) {
-            return Self::Api {
-                endpoint,
-                detail: Box::new(detail),
-            };
-        }
-        if find_source::<TimeoutExpired>(status).is_some() {
-            return Self::Timeout {
-                endpoint,
-                waited,
-                outcome: None,
-            };
-        }
-        if let Some(connect) = find_source::<ConnectError>(status) {
-            return Self::unreachable(endpoint, root_cause(connect));
-        }
-        // Errors that arise on this side have a source. A status from the server has none.
-        match status.source() {
-            Some(source) => Self::ConnectionLost {
-                endpoint,
-                problem: root_cause(source),
-                outcome: None,
-            },
-            None if status.code() == Code::DeadlineExceeded => Self::Timeout {
-                endpoint,
-                waited,
-                outcome: None,
-            },
-            None => Self::Grpc {
-                endpoint,
-                code: status.code(),
-                message: status.message().into(),
-                outcome: None,
-            },
-        }
-    }
-
-    /// Converts the status in a watch's `CANCELED` message.
-    pub(crate) fn from_message(status: &tonic_types::Status, endpoint: String) -> Self {
-        match ApiError::from_proto(status) {
-            Some(detail) => Self::Api {
-                endpoint,
-                detail: Box::new(detail),
-            },
-            None => Self::Grpc {
-                endpoint,
-                code: Code::from(status.code),
-                message: status.message.clone(),
-                outcome: None,
-            },
-        }
-    }
-
-    /// Returns the gRPC code of the error.
-    #[must_use]
-    pub fn code(&self) -> Code {
-        match self {
-            Self::Api { detail, .. } => detail.reason.code(),
-            Self::Grpc { code, .. } => *code,
-            Self::Unreachable { .. } | Self::ConnectionLost { .. } => Code::Unavailable,
-            Self::Timeout { .. } => Code::DeadlineExceeded,
-            Self::Incomplete { .. } => Code::Internal,
-            Self::PagesExpired { .. } => Code::Aborted,
-        }
-    }
-
-    /// Returns the Roster reason, if a node gave one.
-    #[must_use]
-    pub fn reason(&self) -> Option<Reason> {
-        self.detail().map(|detail| detail.reason)
-    }
-
-    /// Returns the reason, message and details that a node returned, if any.
-    #[must_use]
-    pub fn detail(&self) -> Option<&ApiError> {
-        match self {
-            Self::Api { detail, .. } => Some(detail),
-            _ => None,
-        }
-    }
-
-    /// Returns the outcome of a failed write, or `None` for other errors.
-    #[must_use]
-    pub fn outcome(&self) -> Option<WriteOutcome> {
-        match self {
-            Self::Api { detail, .. } => detail.outcome,
-            Self::Grpc { outcome, .. }
-            | Self::Unreachable { outcome, .. }
-            | Self::ConnectionLost { outcome, .. }
-            | Self::Timeout { outcome, .. } => *outcome,
-            Self::Incomplete { .. } | Self::PagesExpired { .. } => None,
-        }
-    }
-
-    /// Returns the node that the error is about, `host:port`.
-    #[must_use]
-    pub fn endpoint(&self) -> Option<&str> {
-        match self {
-            Self::Api { endpoint, .. }
-            | Self::Grpc { endpoint, .. }
-            | Self::Unreachable { endpoint, .. }
-            | Self::ConnectionLost { endpoint, .. }
-            | Self::Timeout { endpoint, .. }
-            | Self::Incomplete { endpoint, .. } => Some(endpoint),
-            Self::PagesExpired { .. } => None,
-        }
-    }
-
-    /// Returns whether the cluster is unavailable: no connection, no leader or no quorum. The same call may succeed
-    /// later.
-    #[must_use]
-    pub fn is_unavailable(&self) -> bool {
-        self.code() == Code::Unavailable
-    }
-
-    /// Returns whether the same call may succeed at another node.
-    pub(crate) fn may_succeed_elsewhere(&self) -> bool {
-        match self {
-            Self::Unreachable { .. } | Self::ConnectionLost { .. } | Self::Timeout { .. } => true,
-            Self::Api { detail, .. } => {
-                detail.reason.code() == Code::Unavailable
-                    || matches!(
-                        detail.reason,
-                        Reason::Overloaded | Reason::TooManyWatches | Reason::OutcomeUnknown
-                    )
-            }
-            Self::Grpc { code, .. } => *code == Code::Unavailable,
-            Self::Incomplete { .. } | Self::PagesExpired { .. } => false,
-        }
-    }
-
-    /// Returns whether *this* attempt of a write certainly wasn't applied.
-    pub(crate) fn is_not_applied(&self) -> bool {
-        match self {
-            // Nothing was sent.
-            Self::Unreachable { .. } => true,
-            Self::Api { detail, .. } => match detail.outcome {
-                Some(WriteOutcome::NotApplied) => true,
-                Some(WriteOutcome::Unknown) => false,
-                // Without an outcome, the node has rejected the request itself.
-                None => !matches!(detail.reason.code(), Code::Unavailable | Code::DeadlineExceeded),
-            },
-            Self::Grpc { code, .. } => matches!(
-                code,
-                Code::Unimplemented | Code::InvalidArgument | Code::Unauthenticated | Code::PermissionDenied
-            ),
-            Self::ConnectionLost { .. }
-            | Self::Timeout { .. }
-            | Self::Incomplete { .. }
-            | Self::PagesExpired { .. } => false,
-        }
-    }
-
-    /// Returns whether the state machine rejected a write.
-    pub(crate) fn is_rejection(&self) -> bool {
-        self.reason().is_some_and(Reason::is_rejection)
-    }
-
-    /// Adds what is known about the outcome of a write.
-    pub(crate) fn with_outcome(mut self, known: WriteOutcome) -> Self {
-        match &mut self {
-            Self::Api { detail, .. } => detail.outcome = Some(known),
-            Self::Grpc { outcome, .. }
-            | Self::Unreachable { outcome, .. }
-            | Self::ConnectionLost { outcome, .. }
-            | Self::Timeout { outcome, .. } => *outcome = Some(known),
-            Self::Incomplete { .. } | Self::PagesExpired { .. } => {}
-        }
-        self
-    }
-}
-
-/// Returns the first error of type `E` among the sources of a status.
-fn find_source<E: std::error::Error + 'static>(status: &Status) -> Option<&E> {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if let Some(found) = error.downcast_ref::<E>() {
-            return Some(found);
-        }
-        source = error.source();
-    }
-    None
-}
-
-/// Returns the message of the last error in the chain, which is the most specific one.
-fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut last = error;
-    while let Some(source) = last.source() {
-        last = source;
-    }
-    last.to_string()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn detail(reason: Reason, outcome: Option<WriteOutcome>) -> Error {
-        Error::Api {
-            endpoint: "n1:7400".into(),
-            detail: Box::new(ApiError {
-                outcome,
-                ..ApiError::new(reason, "test error")
-            }),
-        }
+    fn api_error(reason: Reason, outcome: Option<WriteOutcome>) -> Error {
+        let detail = ApiError {
+            outcome,
+            ..ApiError::new(reason, "test error")
+        };
+        Error::new("n1:7400", ErrorKind::Api(Box::new(detail)))
     }
 
     #[test]
@@ -339,38 +222,41 @@ mod tests {
             ..ApiError::new(Reason::NoQuorum, "no quorum for 2 s")
         }
         .into_status();
-        let error = Error::from_status(&status, "n1:7400".into(), Duration::ZERO);
+        let error = Error::new("n1:7400", ErrorKind::from_status(&status, Duration::ZERO));
         assert_eq!(error.reason(), Some(Reason::NoQuorum));
         assert_eq!(error.outcome(), Some(WriteOutcome::NotApplied));
-        assert!(error.is_unavailable() && error.may_succeed_elsewhere() && error.is_not_applied());
+        assert!(error.is_unavailable() && error.is_retryable() && error.is_not_applied());
         assert_eq!(error.to_string(), "NO_QUORUM: no quorum for 2 s");
     }
 
     #[test]
     fn status_without_reason_has_unknown_outcome() {
-        let error = Error::from_status(&Status::internal("oops"), "n1:7400".into(), Duration::ZERO);
-        assert!(matches!(
-            error,
-            Error::Grpc {
-                code: Code::Internal,
-                ..
-            }
-        ));
-        assert!(!error.may_succeed_elsewhere() && !error.is_not_applied());
+        let error = Error::new(
+            "n1:7400",
+            ErrorKind::from_status(&Status::internal("oops"), Duration::ZERO),
+        );
+        assert!(matches!(error.kind, ErrorKind::Grpc(Code::Internal, _)));
+        assert!(!error.is_retryable() && !error.is_not_applied());
     }
 
     #[test]
     fn rejected_request_is_not_retried() {
         for reason in [Reason::InvalidField, Reason::Fenced, Reason::InstanceNotFound] {
-            let error = detail(reason, None);
-            assert!(!error.may_succeed_elsewhere(), "{error}");
+            let error = api_error(reason, None);
+            assert!(!error.is_retryable(), "{error}");
             assert!(error.is_not_applied(), "{error}");
         }
     }
 
     #[test]
     fn unavailable_without_outcome_may_be_applied() {
-        assert!(!detail(Reason::LeaderChanged, None).is_not_applied());
-        assert!(detail(Reason::LeaderChanged, Some(WriteOutcome::NotApplied)).is_not_applied());
+        assert!(!api_error(Reason::LeaderChanged, None).is_not_applied());
+        assert!(api_error(Reason::LeaderChanged, Some(WriteOutcome::NotApplied)).is_not_applied());
+    }
+
+    #[test]
+    fn inactive_format_is_not_permanent() {
+        assert!(!api_error(Reason::FormatNotActive, None).is_permanent());
+        assert!(api_error(Reason::Fenced, None).is_permanent());
     }
 }

@@ -3,37 +3,34 @@
 //! * [`Client`]: one method for each call of the API. If a node can't be reached or has no leader or quorum, the call
 //!   is retried at the next one until its deadline. Each write has a `request_id`, so it takes effect at most once,
 //!   however often it is sent.
-//! * [`Registration`]: keeps one instance registered in the background. It renews the lease, registers again after a
-//!   loss, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
+//! * [`Registration`]: keeps one instance registered in the background. It renews the lease, re-registers if it is
+//!   lost, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
 //! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances.
 //!
 //! A view never contains part of a snapshot, and a lease counts as renewed only once a node has acknowledged the
 //! renewal. The library uses the API's own messages ([`roster_api::v1`]) as its types.
 
-mod call;
+mod client;
 mod clock;
-mod cluster;
 mod endpoints;
 mod error;
-mod handle;
 mod keep_alive;
-mod leases;
 mod nodes;
+mod random;
 mod registration;
-mod registry;
 mod retry;
+mod rpc;
 mod view;
 mod watcher;
 
-pub use call::request_id;
+pub use client::{Client, Options};
 pub use clock::{Clock, Moment};
-pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints};
-pub use error::{Error, code_name};
-pub use handle::{Client, Options};
+pub use endpoints::{DEFAULT_ENDPOINTS, Endpoint, EndpointError, Endpoints, host_port};
+pub use error::{Error, ErrorKind, code_name};
 pub use keep_alive::{KeepAlive, KeepAliveEvent};
-pub use nodes::Node;
-pub use registration::{Registration, RegistrationState};
+pub use random::request_id;
+pub use registration::{DEFAULT_TTL, Registration, RegistrationState};
 pub use roster_api as api;
 pub use view::View;
 pub use watcher::{Step, WatchEvent, Watcher};

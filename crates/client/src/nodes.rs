@@ -1,7 +1,6 @@
-//! The client's connections, one for each endpoint, and the choice of the node to call.
+//! The client's connections, one per node, and the selection of the node to call.
 
 use std::{
-    fmt,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
@@ -9,118 +8,107 @@ use std::{
     time::Duration,
 };
 
-use rand::Rng as _;
-use roster_api::transport::Connector;
-use tonic::transport::Channel;
+use tokio::time::Instant;
+use tonic::{Status, Streaming, transport::Channel};
 
-use crate::{
-    endpoints::{Endpoint, Endpoints},
-    error::Error,
-    handle::Options,
-};
+use crate::{Endpoint, Endpoints, Error, ErrorKind, Options, random::random_u64};
 
-/// The interval of HTTP/2 pings on a connection in use. Without them, streams would wait forever on a connection that
-/// died silently.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// The time limit for the response to a ping. It is longer than the usual pauses of a busy machine.
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A node of the cluster, identified by its position in the list of endpoints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Node(usize);
-
-struct Connection {
-    endpoint: Endpoint,
+/// A node of the cluster and the connection to it.
+#[derive(Debug)]
+pub(crate) struct Node {
+    pub(crate) endpoint: Endpoint,
+    index: usize,
     channel: OnceLock<Channel>,
 }
 
-/// The connections of a client, shared by its clones.
+impl Node {
+    /// Returns the channel to the node. It connects on first use, and reconnects after a failure.
+    pub(crate) fn channel(&self, options: &Options) -> Result<Channel, Error> {
+        if let Some(channel) = self.channel.get() {
+            return Ok(channel.clone());
+        }
+        match self.endpoint.transport(options.connect_timeout) {
+            Ok(endpoint) => Ok(self
+                .channel
+                .get_or_init(|| options.connector.channel(&endpoint))
+                .clone()),
+            Err(error) => Err(self.error(ErrorKind::Unreachable(error.to_string()))),
+        }
+    }
+
+    pub(crate) fn error(&self, kind: ErrorKind) -> Error {
+        Error::new(&self.endpoint, kind)
+    }
+
+    /// Awaits a call to this node, with a timeout.
+    pub(crate) async fn await_response<T>(
+        &self,
+        timeout: Duration,
+        call: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Error> {
+        let started_at = Instant::now();
+        match tokio::time::timeout(timeout, call).await {
+            Ok(result) => result.map_err(|status| self.error(ErrorKind::from_status(&status, started_at.elapsed()))),
+            Err(_) => Err(self.error(ErrorKind::Timeout(timeout))),
+        }
+    }
+}
+
+/// Returns the next message of a stream that the node is expected to keep open.
+pub(crate) async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
+    stream.message().await?.ok_or_else(stream_closed)
+}
+
+/// Returns the status for a stream that the node closed without an error. It counts as a lost connection.
+pub(crate) fn stream_closed() -> Status {
+    Status::from_error("the node closed the stream".into())
+}
+
+/// The nodes of a client, shared by its clones.
+#[derive(Debug)]
 pub(crate) struct Nodes {
-    endpoints: Endpoints,
-    connect_timeout: Duration,
-    connector: Connector,
-    connections: Vec<Connection>,
+    pub(crate) endpoints: Endpoints,
+    nodes: Vec<Arc<Node>>,
     current: AtomicUsize,
 }
 
-impl fmt::Debug for Nodes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Nodes")
-            .field("endpoints", &self.endpoints)
-            .field("current", &self.current)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Nodes {
-    /// Connects lazily. With `options.spread`, starts at a random node to balance clients across the cluster.
-    pub(crate) fn new(endpoints: Endpoints, options: &Options) -> Arc<Self> {
-        let connections: Vec<Connection> = endpoints
-            .as_slice()
-            .iter()
-            .map(|endpoint| Connection {
-                endpoint: endpoint.clone(),
+    /// Selects the first node, or a random one if `spread` is true.
+    pub(crate) fn new(endpoints: Endpoints, spread: bool) -> Self {
+        let node = |(index, endpoint)| {
+            Arc::new(Node {
+                endpoint,
+                index,
                 channel: OnceLock::new(),
             })
-            .collect();
-        let first = if options.spread {
-            rand::rng().random_range(0..connections.len())
-        } else {
-            0
         };
-        Arc::new(Self {
+        let nodes: Vec<_> = endpoints.as_slice().iter().cloned().enumerate().map(node).collect();
+        let first = if spread { random_u64() % nodes.len() as u64 } else { 0 };
+        Self {
             endpoints,
-            connect_timeout: options.connect_timeout,
-            connector: options.connector.clone(),
-            connections,
-            current: AtomicUsize::new(first),
-        })
-    }
-
-    pub(crate) fn endpoints(&self) -> &Endpoints {
-        &self.endpoints
+            nodes,
+            current: usize::try_from(first).unwrap_or(0).into(),
+        }
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.connections.len()
+        self.nodes.len()
     }
 
-    /// Returns the node that the next call goes to.
-    pub(crate) fn current(&self) -> Node {
-        Node(self.current.load(Ordering::Relaxed) % self.count())
+    /// Returns the node for the next call.
+    pub(crate) fn current(&self) -> &Arc<Node> {
+        &self.nodes[self.current.load(Ordering::Relaxed)]
     }
 
-    /// Directs further calls of this client to the node after `failed`. If another call has already moved on from
-    /// `failed`, this changes nothing.
-    pub(crate) fn move_on_from(&self, failed: Node) -> Node {
-        let next = (failed.0 + 1) % self.count();
-        // The exchange fails if another call has already moved on.
-        let moved = self
+    /// Selects the node after `node`, unless a concurrent call has already failed over.
+    pub(crate) fn fail_over(&self, node: &Node) {
+        let next = (node.index + 1) % self.count();
+        let result = self
             .current
-            .compare_exchange(failed.0, next, Ordering::Relaxed, Ordering::Relaxed);
-        tracing::debug!(failed = failed.0, next, moved = moved.is_ok(), "switching nodes");
-        Node(next)
-    }
-
-    pub(crate) fn endpoint(&self, node: Node) -> &Endpoint {
-        &self.connections[node.0 % self.count()].endpoint
-    }
-
-    /// Returns the connection to a node. It opens on first use, and reopens after a failure.
-    pub(crate) fn channel(&self, node: Node) -> Result<Channel, Error> {
-        let connection = &self.connections[node.0 % self.count()];
-        if let Some(channel) = connection.channel.get() {
-            return Ok(channel.clone());
+            .compare_exchange(node.index, next, Ordering::Relaxed, Ordering::Relaxed);
+        if result.is_ok() {
+            tracing::debug!(from = %node.endpoint, "failing over to the next node");
         }
-        let uri = format!("http://{}", connection.endpoint);
-        let endpoint = tonic::transport::Endpoint::from_shared(uri)
-            .map_err(|error| Error::unreachable(connection.endpoint.to_string(), error.to_string()))?
-            .connect_timeout(self.connect_timeout)
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
-            .tcp_nodelay(true);
-        let channel = self.connector.channel(&endpoint);
-        Ok(connection.channel.get_or_init(|| channel).clone())
     }
 }
 
@@ -128,33 +116,28 @@ impl Nodes {
 mod tests {
     use super::*;
 
-    fn three() -> Arc<Nodes> {
-        let endpoints = "n1,n2,n3".parse().expect("valid endpoints");
-        let options = Options {
-            spread: false,
-            ..Options::default()
-        };
-        Nodes::new(endpoints, &options)
+    fn three_nodes() -> Nodes {
+        Nodes::new("n1,n2,n3".parse().expect("valid endpoints"), false)
     }
 
     #[test]
-    fn failed_nodes_are_left_in_turn() {
-        let nodes = three();
-        let mut seen = Vec::new();
+    fn failover_is_round_robin() {
+        let nodes = three_nodes();
+        let mut hosts = Vec::new();
         for _ in 0..4 {
             let node = nodes.current();
-            seen.push(nodes.endpoint(node).host().to_owned());
-            nodes.move_on_from(node);
+            hosts.push(node.endpoint.host().to_owned());
+            nodes.fail_over(node);
         }
-        assert_eq!(seen, ["n1", "n2", "n3", "n1"]);
+        assert_eq!(hosts, ["n1", "n2", "n3", "n1"]);
     }
 
     #[test]
     fn concurrent_failures_skip_one_node() {
-        let nodes = three();
-        let failed = nodes.current();
-        nodes.move_on_from(failed);
-        nodes.move_on_from(failed);
-        assert_eq!(nodes.endpoint(nodes.current()).host(), "n2");
+        let nodes = three_nodes();
+        let node = nodes.current();
+        nodes.fail_over(node);
+        nodes.fail_over(node);
+        assert_eq!(nodes.current().endpoint.host(), "n2");
     }
 }

@@ -1,5 +1,5 @@
-//! Keeps one instance registered: registers it, renews its lease, registers it again after a loss, and deregisters it
-//! on request.
+//! Keeps one instance registered: registers it, renews its lease, re-registers it if the lease is lost, and
+//! deregisters it on request.
 //!
 //! ```text
 //!             register                 renewals
@@ -13,43 +13,44 @@
 //! later one wins, and the earlier one fails with `FENCED`.
 
 use std::{
+    convert::Infallible,
+    pin::pin,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use roster_api::{
     error::{Reason, WriteOutcome},
+    limits::TTL_DEFAULT_MS,
     time::{duration_from_proto, duration_to_proto},
     v1::{self, register_request::Hold},
 };
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
-use tonic::Code;
 
 use crate::{
-    call::{TimedResponse, request_id},
-    clock::Moment,
-    error::Error,
-    handle::Client,
-    keep_alive::{LeaseRenewer, RenewalEnd, RenewalEvent, held_until},
+    Client, Error, ErrorKind, KeepAliveEvent, Moment,
+    client::TimedResponse,
+    keep_alive::{LeaseRenewer, StopReason, held_until},
+    request_id,
 };
 
-/// The longest pause between two attempts to register.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The maximum backoff between attempts to register.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The TTL of a registration that specifies none.
-const TTL_DEFAULT: Duration = Duration::from_secs(15);
+pub const DEFAULT_TTL: Duration = Duration::from_millis(TTL_DEFAULT_MS as u64);
 
 /// The state of a registration.
 #[derive(Clone, Debug)]
 pub enum RegistrationState {
-    /// The instance isn't registered yet or any more, and the client keeps trying.
+    /// The instance isn't currently registered, and the client keeps trying.
     Registering {
         /// The error of the last attempt, if there was one.
-        problem: Option<Arc<Error>>,
+        last_error: Option<Arc<Error>>,
     },
     /// The instance is registered, and its lease is valid.
     Held {
-        /// The response to the Register that led to this state.
+        /// The response to the latest Register call.
         response: Arc<v1::RegisterResponse>,
         /// The time until which the lease is guaranteed not to expire, even without further renewals.
         held_until: Moment,
@@ -69,9 +70,9 @@ pub enum RegistrationState {
 #[derive(Debug)]
 pub struct Registration {
     key: v1::InstanceKey,
-    desired: watch::Sender<v1::Instance>,
-    states: watch::Receiver<RegistrationState>,
-    closing: CancellationToken,
+    record: watch::Sender<v1::Instance>,
+    state_rx: watch::Receiver<RegistrationState>,
+    shutdown: CancellationToken,
     task: AbortOnDropHandle<Result<v1::DeregisterResponse, Error>>,
 }
 
@@ -86,32 +87,28 @@ impl Registration {
             instance.incarnation = new_incarnation();
         }
         let key = instance.key.clone().unwrap_or_default();
-        let (desired, wanted) = watch::channel(instance);
-        let (state, states) = watch::channel(RegistrationState::Registering { problem: None });
-        let closing = CancellationToken::new();
-        let life = RegistrationTask {
+        let (record, record_rx) = watch::channel(instance);
+        let (state, state_rx) = watch::channel(RegistrationState::Registering { last_error: None });
+        let shutdown = CancellationToken::new();
+        let task = RegistrationTask {
             client,
-            ttl: ttl.unwrap_or(TTL_DEFAULT),
-            desired: wanted,
+            ttl: ttl.unwrap_or(DEFAULT_TTL),
+            record: record_rx,
             state,
-            closing: closing.clone(),
             maybe_registered: false,
-            unanswered: None,
+            pending_request: None,
         };
-        let task = AbortOnDropHandle::new(tokio::spawn(life.run()));
+        let task = AbortOnDropHandle::new(tokio::spawn(task.run(shutdown.clone())));
         Self {
             key,
-            desired,
-            states,
-            closing,
+            record,
+            state_rx,
+            shutdown,
             task,
         }
     }
 
     /// Like [`Registration::begin`], but returns once the instance is registered, or an error if the first call fails.
-    ///
-    /// # Errors
-    /// See [`Client::register`].
     pub async fn start(
         client: Client,
         instance: v1::Instance,
@@ -119,18 +116,20 @@ impl Registration {
     ) -> Result<(Self, Arc<v1::RegisterResponse>), Error> {
         let mut registration = Self::begin(client, instance, ttl);
         loop {
-            let state = registration.state();
-            match state {
+            match registration.state() {
                 RegistrationState::Held { response, .. } => return Ok((registration, response)),
-                RegistrationState::Ended(error) | RegistrationState::Registering { problem: Some(error) } => {
+                RegistrationState::Ended(error)
+                | RegistrationState::Registering {
+                    last_error: Some(error),
+                } => {
                     let error = Error::clone(&error);
                     // The write may have been applied nevertheless. If so, `close` deregisters the instance.
-                    if let Err(left) = registration.close().await {
-                        tracing::debug!(error = %left, "could not deregister after a failed register");
+                    if let Err(error) = registration.close().await {
+                        tracing::debug!(error = %error, "could not deregister after a failed registration");
                     }
                     return Err(error);
                 }
-                RegistrationState::Registering { problem: None } | RegistrationState::Lost => {}
+                RegistrationState::Registering { last_error: None } | RegistrationState::Lost => {}
             }
             registration.changed().await;
         }
@@ -145,7 +144,7 @@ impl Registration {
     /// Returns the current state.
     #[must_use]
     pub fn state(&self) -> RegistrationState {
-        let state = self.states.borrow().clone();
+        let state = self.state_rx.borrow().clone();
         match state {
             // After the process was paused, the background task may not have noticed yet that the lease is lost.
             RegistrationState::Held { held_until, .. } if held_until.has_passed() => RegistrationState::Lost,
@@ -161,22 +160,22 @@ impl Registration {
 
     /// Waits for the state to change, and returns the new state. Never returns after the terminal state.
     pub async fn changed(&mut self) -> RegistrationState {
-        if self.states.changed().await.is_err() {
+        if self.state_rx.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
-        self.states.borrow_and_update();
+        self.state_rx.borrow_and_update();
         self.state()
     }
 
     /// Changes the registered record, for example its status, weight or tags. The key and the incarnation can't change.
     /// If the cluster rejects the change, the state becomes `Ended`.
     pub fn update(&self, change: impl FnOnce(&mut v1::Instance)) {
-        self.desired.send_if_modified(|instance| {
-            let before = instance.clone();
+        self.record.send_if_modified(|instance| {
+            let previous = instance.clone();
             change(instance);
-            instance.key.clone_from(&before.key);
-            instance.incarnation = before.incarnation;
-            *instance != before
+            instance.key.clone_from(&previous.key);
+            instance.incarnation = previous.incarnation;
+            *instance != previous
         });
     }
 
@@ -186,131 +185,108 @@ impl Registration {
     /// # Errors
     /// Returns an error if no node deregistered the instance in time. Its lease then expires.
     pub async fn close(self) -> Result<v1::DeregisterResponse, Error> {
-        self.closing.cancel();
-        match self.task.await {
-            Ok(result) => result,
-            // The runtime is shutting down and has cancelled the task.
-            Err(_) => Ok(v1::DeregisterResponse::default()),
-        }
+        self.shutdown.cancel();
+        // The task is only cancelled when the runtime shuts down.
+        self.task.await.unwrap_or_else(|_| Ok(Default::default()))
     }
 }
 
 /// Returns the Unix time in nanoseconds, so that a process that starts later gets a greater incarnation.
 fn new_incarnation() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_epoch.as_nanos()).unwrap_or(i64::MAX)
 }
 
 struct RegistrationTask {
     client: Client,
     ttl: Duration,
-    desired: watch::Receiver<v1::Instance>,
+    record: watch::Receiver<v1::Instance>,
     state: watch::Sender<RegistrationState>,
-    closing: CancellationToken,
     /// True if any Register so far may have taken effect.
     maybe_registered: bool,
-    /// A Register whose outcome is unknown. It is repeated, with its `request_id`, until a node responds. Otherwise a
+    /// A Register whose outcome is unknown. It is retried, with its `request_id`, until a node responds. Otherwise a
     /// late attempt could undo a later Register.
-    unanswered: Option<v1::RegisterRequest>,
-}
-
-/// The result of a successful Register.
-struct Registered {
-    response: Arc<v1::RegisterResponse>,
-    lease_id: i64,
-    ttl: Duration,
-    sent_at: Moment,
-    /// True if the response may describe an earlier attempt. The lease may have expired since, so it must be renewed
-    /// first.
-    is_repeated: bool,
-}
-
-/// The reason why [`RegistrationTask::hold`] returned.
-enum HoldEnd {
-    RecordChanged,
-    LeaseEnded,
-    Lost,
-    Refused(Error),
-    Closing,
+    pending_request: Option<v1::RegisterRequest>,
 }
 
 impl RegistrationTask {
-    async fn run(mut self) -> Result<v1::DeregisterResponse, Error> {
-        let closing = self.closing.clone();
-        let mut held: Option<Moment> = None;
-        loop {
-            let registered = tokio::select! {
-                () = closing.cancelled() => break,
-                registered = self.register(held.take()) => registered,
-            };
-            let registered = match registered {
-                Ok(registered) => registered,
-                Err(error) => {
-                    self.end(error);
-                    closing.cancelled().await;
-                    break;
-                }
-            };
-            match self.hold(&registered, &closing).await {
-                HoldEnd::RecordChanged => held = self.held_until(),
-                HoldEnd::LeaseEnded => self.publish(RegistrationState::Registering { problem: None }),
-                HoldEnd::Lost => self.publish(RegistrationState::Lost),
-                HoldEnd::Refused(error) => {
-                    self.end(error);
-                    closing.cancelled().await;
-                    break;
-                }
-                HoldEnd::Closing => break,
-            }
+    async fn run(mut self, shutdown: CancellationToken) -> Result<v1::DeregisterResponse, Error> {
+        if let Some(Err(error)) = shutdown.run_until_cancelled(self.keep_registered()).await {
+            self.state.send_replace(RegistrationState::Ended(Arc::new(error)));
+            shutdown.cancelled().await;
         }
         self.deregister().await
     }
 
-    /// Registers the current record, retrying until success or a permanent error. Publishes `Lost` if `held`, the
-    /// deadline of the previous lease, passes during a call.
-    async fn register(&mut self, held: Option<Moment>) -> Result<Registered, Error> {
-        let longest_pause = PAUSE_MAX.min(self.ttl / 4);
-        let mut pauses = self.client.pauses(longest_pause);
-        let mut held = held;
+    /// Alternates between registering and renewing. Returns only after a permanent error.
+    async fn keep_registered(&mut self) -> Result<Infallible, Error> {
+        let mut lease_deadline = None;
         loop {
-            // Changes that the application makes meanwhile are registered afterwards.
-            let is_repeated = self.unanswered.is_some();
-            let request = self.unanswered.take().unwrap_or_else(|| self.new_request());
+            let registration = self.register(lease_deadline.take()).await?;
+            let state = match self.renew(registration).await? {
+                Some(StopReason::Gone) => RegistrationState::Registering { last_error: None },
+                Some(StopReason::Overdue) => RegistrationState::Lost,
+                Some(StopReason::Rejected(error)) => return Err(error),
+                None => {
+                    if let RegistrationState::Held { held_until, .. } = *self.state.borrow() {
+                        lease_deadline = Some(held_until);
+                    }
+                    continue;
+                }
+            };
+            self.state.send_replace(state);
+        }
+    }
+
+    /// Registers the current record, retrying until success or a permanent error. Publishes `Lost` if the deadline of
+    /// the current lease passes during a call.
+    async fn register(
+        &mut self,
+        mut lease_deadline: Option<Moment>,
+    ) -> Result<TimedResponse<v1::RegisterResponse>, Error> {
+        let mut backoff = self.client.backoff(BACKOFF_MAX.min(self.ttl / 4));
+        loop {
+            // A pending request is retried unchanged. Newer changes to the record are registered afterwards.
+            let is_retry = self.pending_request.is_some();
+            let request = self.pending_request.take().unwrap_or_else(|| self.new_request());
             let was_registered = std::mem::replace(&mut self.maybe_registered, true);
-            let client = self.client.clone();
-            let answer = with_deadline(held, client.register_timed(request.clone()), || {
-                self.publish(RegistrationState::Lost);
-            })
-            .await;
-            let error = match answer {
-                Ok(mut timed) => {
-                    timed.is_repeated |= is_repeated;
-                    return self.registered(timed);
+            let mut call = pin!(self.client.register_timed(request.clone()));
+            let time_left = lease_deadline.map(Moment::remaining);
+            let result = tokio::select! {
+                result = &mut call => result,
+                () = tokio::time::sleep(time_left.unwrap_or_default()), if time_left.is_some() => {
+                    self.state.send_replace(RegistrationState::Lost);
+                    call.await
+                }
+            };
+            let error = match result {
+                Ok(mut response) => {
+                    response.is_retry |= is_retry;
+                    return Ok(response);
                 }
                 Err(error) => error,
             };
-            // If the attempts of this round weren't applied, those of earlier rounds may still have been.
-            if error.outcome() == Some(WriteOutcome::NotApplied) && (!is_repeated || error.is_rejection()) {
+            // Even if this call wasn't applied, an earlier call with the same request may have been.
+            if error.outcome() == Some(WriteOutcome::NotApplied) && (!is_retry || error.is_rejection()) {
                 self.maybe_registered = was_registered;
             } else {
-                self.unanswered = Some(request);
+                self.pending_request = Some(request);
             }
-            if is_final(&error) {
+            if error.is_permanent() {
                 return Err(error);
             }
-            if held.is_none_or(Moment::has_passed) {
-                held = None;
-                self.publish(RegistrationState::Registering {
-                    problem: Some(Arc::new(error)),
-                });
+            if lease_deadline.is_none_or(Moment::has_passed) {
+                lease_deadline = None;
+                let last_error = Some(Arc::new(error));
+                self.state.send_replace(RegistrationState::Registering { last_error });
             }
-            tokio::time::sleep(pauses.next().unwrap_or(longest_pause)).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 
     fn new_request(&mut self) -> v1::RegisterRequest {
         v1::RegisterRequest {
-            instance: Some(self.desired.borrow_and_update().clone()),
+            instance: Some(self.record.borrow_and_update().clone()),
             hold: Some(Hold::OwnLease(v1::OwnLease {
                 ttl: Some(duration_to_proto(self.ttl)),
             })),
@@ -319,74 +295,44 @@ impl RegistrationTask {
         }
     }
 
-    fn registered(&self, timed: TimedResponse<v1::RegisterResponse>) -> Result<Registered, Error> {
-        let TimedResponse {
-            response,
-            sent_at,
-            is_repeated,
-        } = timed;
-        let endpoint = || self.client.endpoint(self.client.nodes().current()).to_string();
+    /// Publishes `Held` and renews the lease. Returns why renewals stopped, or `None` if the record has changed.
+    async fn renew(&mut self, registration: TimedResponse<v1::RegisterResponse>) -> Result<Option<StopReason>, Error> {
+        let response = Arc::new(registration.response);
         let Some(instance) = &response.instance else {
-            return Err(Error::Incomplete {
-                endpoint: endpoint(),
-                missing: "the instance",
-            });
+            return Err(self.client.nodes.current().error(ErrorKind::Incomplete("the instance")));
         };
         let ttl = instance.ttl.and_then(duration_from_proto).unwrap_or(self.ttl);
-        let lease_id = instance.lease_id;
-        let response = Arc::new(response);
-        if !is_repeated {
-            self.publish(RegistrationState::Held {
-                response: Arc::clone(&response),
-                held_until: held_until(sent_at, ttl),
-            });
-        }
-        Ok(Registered {
-            response,
-            lease_id,
-            ttl,
-            sent_at,
-            is_repeated,
-        })
-    }
-
-    /// Renews the lease until it is lost, the record changes, or the registration is closed.
-    async fn hold(&mut self, registered: &Registered, closing: &CancellationToken) -> HoldEnd {
-        let client = self.client.clone();
-        let mut renewals =
-            LeaseRenewer::new(client, registered.lease_id, registered.ttl, registered.sent_at).expecting(1);
-        if registered.is_repeated {
-            renewals = renewals.at_once();
-        }
-        let state = self.state.clone();
-        let renewing = renewals.run(|observation| match observation {
-            RenewalEvent::Renewed(_, held_until) => {
-                let response = Arc::clone(&registered.response);
+        let mut is_first = true;
+        let mut publish_held = |held_until| {
+            let response = Arc::clone(&response);
+            self.state.send_if_modified(|state| {
+                *state = RegistrationState::Held { response, held_until };
                 // Later renewals update the result of `state()`, but don't wake up callers of `changed()`.
-                state.send_if_modified(|state| {
-                    let is_known = match state {
-                        RegistrationState::Held { response: known, .. } => Arc::ptr_eq(known, &response),
-                        _ => false,
-                    };
-                    *state = RegistrationState::Held { response, held_until };
-                    !is_known
-                });
-            }
-            RenewalEvent::NodeFailed(error) => tracing::debug!(%error, "renewal failed, trying another node"),
-        });
-        let end = tokio::select! {
-            () = closing.cancelled() => return HoldEnd::Closing,
-            changed = self.desired.changed() => match changed {
-                Ok(()) => return HoldEnd::RecordChanged,
-                // The handle was dropped, so this task is about to be aborted.
-                Err(_) => return HoldEnd::Closing,
-            },
-            end = renewing => end,
+                std::mem::take(&mut is_first)
+            });
         };
-        match end {
-            RenewalEnd::Gone | RenewalEnd::InstancesMissing => HoldEnd::LeaseEnded,
-            RenewalEnd::Overdue => HoldEnd::Lost,
-            RenewalEnd::Refused(error) => HoldEnd::Refused(error),
+        let renew_after = if registration.is_retry {
+            // The response may describe an earlier attempt whose lease has expired, so confirm the lease first.
+            Duration::ZERO
+        } else {
+            publish_held(held_until(registration.sent_at, ttl));
+            ttl / 3
+        };
+        let mut renewer = LeaseRenewer {
+            client: self.client.clone(),
+            lease_id: instance.lease_id,
+            ttl,
+            sent_at: registration.sent_at,
+            renew_after,
+            min_instances: 1,
+        };
+        let on_event = |event| match event {
+            KeepAliveEvent::Renewed { held_until, .. } => publish_held(held_until),
+            event => tracing::debug!(?event, "renewal failed, trying another node"),
+        };
+        tokio::select! {
+            Ok(()) = self.record.changed() => Ok(None),
+            reason = renewer.run(on_event) => Ok(Some(reason)),
         }
     }
 
@@ -394,10 +340,7 @@ impl RegistrationTask {
         if !self.maybe_registered {
             return Ok(v1::DeregisterResponse::default());
         }
-        let (key, incarnation) = {
-            let instance = self.desired.borrow();
-            (instance.key.clone(), instance.incarnation)
-        };
+        let v1::Instance { key, incarnation, .. } = self.record.borrow().clone();
         let request = v1::DeregisterRequest {
             key,
             incarnation,
@@ -408,67 +351,5 @@ impl RegistrationTask {
             Err(error) if error.reason() == Some(Reason::Fenced) => Ok(v1::DeregisterResponse::default()),
             result => result,
         }
-    }
-
-    fn held_until(&self) -> Option<Moment> {
-        match *self.state.borrow() {
-            RegistrationState::Held { held_until, .. } => Some(held_until),
-            _ => None,
-        }
-    }
-
-    fn end(&self, error: Error) {
-        self.publish(RegistrationState::Ended(Arc::new(error)));
-    }
-
-    fn publish(&self, state: RegistrationState) {
-        self.state.send_replace(state);
-    }
-}
-
-/// Awaits `call`. If `deadline` passes first, runs `passed` and keeps waiting.
-async fn with_deadline<T>(deadline: Option<Moment>, call: impl Future<Output = T>, passed: impl FnOnce()) -> T {
-    let Some(deadline) = deadline else {
-        return call.await;
-    };
-    tokio::pin!(call);
-    tokio::select! {
-        answer = &mut call => answer,
-        () = tokio::time::sleep(deadline.remaining()) => {
-            passed();
-            call.await
-        }
-    }
-}
-
-/// Returns whether the error is permanent.
-fn is_final(error: &Error) -> bool {
-    // The format becomes active once all nodes are upgraded.
-    if error.reason() == Some(Reason::FormatNotActive) {
-        return false;
-    }
-    matches!(
-        error.code(),
-        Code::InvalidArgument
-            | Code::FailedPrecondition
-            | Code::Unauthenticated
-            | Code::PermissionDenied
-            | Code::Unimplemented
-    ) || matches!(error, Error::Incomplete { .. })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use roster_api::error::ApiError;
-
-    #[test]
-    fn inactive_format_is_not_final() {
-        let refused = |reason| Error::Api {
-            endpoint: "n1:7400".into(),
-            detail: Box::new(ApiError::new(reason, "test error")),
-        };
-        assert!(!is_final(&refused(Reason::FormatNotActive)));
-        assert!(is_final(&refused(Reason::Fenced)));
     }
 }

@@ -11,12 +11,12 @@ fn key_of(key: &v1::InstanceKey) -> Key {
     (key.namespace.clone(), key.service.clone(), key.id.clone())
 }
 
-/// The instances that match a watch's selector, ordered by key. A view applies each `Step` atomically, so it never
-/// shows a state that didn't exist.
+/// The instances that match a watch's selector, ordered by key. A watcher applies each step atomically, so its view
+/// never shows a state that didn't exist.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     instances: BTreeMap<Key, Arc<v1::Instance>>,
-    position: Option<v1::Position>,
+    pub(crate) position: Option<v1::Position>,
 }
 
 impl View {
@@ -49,12 +49,6 @@ impl View {
         self.position.as_ref()
     }
 
-    pub(crate) fn advance_to(&mut self, position: Option<v1::Position>) {
-        if position.is_some() {
-            self.position = position;
-        }
-    }
-
     /// Applies the messages of one step.
     pub(crate) fn apply_step(&mut self, snapshot: bool, messages: &[v1::WatchResponse]) {
         if snapshot {
@@ -63,25 +57,22 @@ impl View {
         for change in messages.iter().flat_map(|message| &message.changes) {
             self.apply(change);
         }
-        self.advance_to(messages.last().and_then(|last| last.position.clone()));
+        self.position = messages.last().and_then(|message| message.position.clone());
     }
 
-    fn apply(&mut self, change: &v1::Change) {
+    /// Applies one change to a view that the caller maintains, and returns the previous record of the instance.
+    pub fn apply(&mut self, change: &v1::Change) -> Option<Arc<v1::Instance>> {
         match change.kind() {
             change::Kind::Put => {
-                if let Some(instance) = &change.instance
-                    && let Some(key) = &instance.key
-                {
-                    self.instances.insert(key_of(key), Arc::new(instance.clone()));
-                }
+                let instance = change.instance.clone()?;
+                let key = key_of(instance.key.as_ref()?);
+                self.instances.insert(key, Arc::new(instance))
             }
-            change::Kind::Remove => {
-                if let Some(key) = &change.removed {
-                    self.instances.remove(&key_of(key));
-                }
+            change::Kind::Remove => self.instances.remove(&key_of(change.removed.as_ref()?)),
+            change::Kind::Unspecified => {
+                tracing::warn!(kind = change.kind, "ignoring a change of unknown kind");
+                None
             }
-            // A newer server sent a kind of change that this client doesn't know.
-            change::Kind::Unspecified => tracing::warn!(kind = change.kind, "ignoring a change of unknown kind"),
         }
     }
 }

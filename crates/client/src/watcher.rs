@@ -5,28 +5,33 @@
 //! After a failure, it drops an incomplete step and opens the watch at the next node, from the position of the last
 //! complete step.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use backon::ExponentialBackoff;
 use roster_api::{
     time::duration_from_proto,
     v1::{self, registry_client::RegistryClient, watch_request::Start, watch_response::Kind},
 };
-use tonic::{Code, Request, Streaming};
+use tonic::Streaming;
 
-use crate::{clock::Moment, endpoints::Endpoint, error::Error, handle::Client, nodes::Node, view::View};
+use crate::{
+    Client, Endpoint, Error, ErrorKind, Moment, View,
+    nodes::{Node, next_message},
+    retry::Backoff,
+};
 
 /// The interval at which nodes send `PROGRESS` messages if the request specifies none.
-const PROGRESS_DEFAULT: Duration = Duration::from_secs(2);
+const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(2);
 /// The number of missed progress intervals after which the watcher fails over.
-const MISSED_MAX: u32 = 4;
-/// The minimum time limit for the first message. It must allow for a node that hasn't reached the requested position
-/// yet.
-const FIRST_MIN: Duration = Duration::from_secs(5);
-/// The longest pause after all nodes have failed.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const MISSED_INTERVALS_MAX: u32 = 4;
+/// The minimum timeout for the first message. It allows a lagging node to reach the requested position.
+const FIRST_MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+/// The time for which a stream must work before the backoff is reset. Resetting it after one message would cause a
+/// busy loop if nodes accept the watch and then close it.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// The maximum backoff after all nodes have failed.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// The maximum number of messages in one step, each of up to 2 MiB. No valid step reaches it.
-const STAGED_MAX: usize = 100_000;
+const STEP_MESSAGES_MAX: usize = 100_000;
 
 /// Changes that must be applied atomically. A partly applied step may show a state that never existed.
 #[derive(Clone, Debug)]
@@ -53,17 +58,17 @@ pub enum WatchEvent {
     Step(Step),
     /// Nothing has changed, but the position has advanced, and the node is alive.
     Progress(v1::WatchResponse),
-    /// The stream failed, and the watcher tries another node. Meanwhile, the view stays as it is and becomes older.
+    /// The stream failed, and the watcher tries another node. The view is stale until the watch resumes.
     Interrupted(Error),
-    /// This node now serves the watch.
+    /// The watch has resumed on this node.
     Resumed(Endpoint),
 }
 
 #[derive(Debug)]
 struct Stream {
-    node: Node,
     messages: Streaming<v1::WatchResponse>,
-    has_received: bool,
+    /// The time from which the stream counts as stable, or `None` before its first message.
+    stable_at: Option<Moment>,
 }
 
 /// A watch of the instances that match a selector.
@@ -74,33 +79,33 @@ pub struct Watcher {
     keep_view: bool,
     view: View,
     /// The messages of an incomplete step.
-    staged: Vec<v1::WatchResponse>,
+    buffer: Vec<v1::WatchResponse>,
     /// A message that was received but not yet processed.
-    pending: Option<v1::WatchResponse>,
+    pending_message: Option<v1::WatchResponse>,
+    /// The node of the current or most recent stream.
+    node: Arc<Node>,
     stream: Option<Stream>,
-    interrupted: bool,
-    failed: usize,
-    rounds: ExponentialBackoff,
-    not_before: Option<Moment>,
+    is_interrupted: bool,
+    backoff: Backoff,
+    retry_at: Option<Moment>,
 }
 
 impl Watcher {
     /// Creates a watch. It sends nothing before the first call of [`Watcher::next`].
     #[must_use]
     pub fn new(client: Client, request: v1::WatchRequest) -> Self {
-        let rounds = client.pauses(PAUSE_MAX);
         Self {
+            node: Arc::clone(client.nodes.current()),
+            backoff: client.backoff(BACKOFF_MAX),
             client,
             request,
             keep_view: true,
             view: View::default(),
-            staged: Vec::new(),
-            pending: None,
+            buffer: Vec::new(),
+            pending_message: None,
             stream: None,
-            interrupted: false,
-            failed: 0,
-            rounds,
-            not_before: None,
+            is_interrupted: false,
+            retry_at: None,
         }
     }
 
@@ -124,177 +129,129 @@ impl Watcher {
         self.view.position()
     }
 
-    /// Waits for the next event. Dropping the future loses no event.
+    /// Waits for the next event. This method is cancel-safe.
     ///
     /// # Errors
     /// Returns an error if no node can serve the watch, for example because its selector or position is invalid.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
+        self.next_event().await.or_else(|error| self.fail_over(error))
+    }
+
+    async fn next_event(&mut self) -> Result<WatchEvent, Error> {
         loop {
-            let message = match self.message().await {
-                Ok(message) => message,
-                Err((node, error)) => return self.interrupt(node, error),
+            let message = match self.pending_message.take() {
+                Some(message) => message,
+                None => self.receive().await?,
             };
-            let canceled = message.kind() == Kind::Canceled;
-            if self.interrupted && !canceled {
-                self.interrupted = false;
-                self.pending = Some(message);
-                return Ok(WatchEvent::Resumed(self.endpoint()));
+            if std::mem::take(&mut self.is_interrupted) {
+                self.pending_message = Some(message);
+                return Ok(WatchEvent::Resumed(self.node.endpoint.clone()));
             }
-            match self.take(message) {
-                Ok(Some(event)) => return Ok(event),
-                Ok(None) => {}
-                Err(error) => return self.interrupt(self.node(), error),
+            match message.kind() {
+                Kind::Snapshot | Kind::Changes => {
+                    if let Some(step) = self.add_to_step(message)? {
+                        return Ok(WatchEvent::Step(step));
+                    }
+                }
+                Kind::Progress => {
+                    // A position in the middle of a step would mark the step as complete.
+                    if self.buffer.is_empty() && message.position.is_some() {
+                        self.view.position.clone_from(&message.position);
+                    }
+                    return Ok(WatchEvent::Progress(message));
+                }
+                // Only WatchMany streams carry CANCELED messages.
+                Kind::Canceled | Kind::Unspecified => {
+                    tracing::warn!(kind = message.kind, "ignoring unexpected watch message")
+                }
             }
         }
     }
 
-    fn node(&self) -> Node {
-        self.stream
-            .as_ref()
-            .map_or_else(|| self.client.nodes().current(), |stream| stream.node)
-    }
-
-    fn endpoint(&self) -> Endpoint {
-        self.client.endpoint(self.node()).clone()
-    }
-
-    /// Returns the pending message, or waits for the next one. Opens a stream if there is none.
-    async fn message(&mut self) -> Result<v1::WatchResponse, (Node, Error)> {
-        if let Some(message) = self.pending.take() {
-            return Ok(message);
+    /// Waits for the next message. Opens a stream if there is none.
+    async fn receive(&mut self) -> Result<v1::WatchResponse, Error> {
+        let mut timeout = self.progress_timeout();
+        if self.stable_at().is_none() {
+            timeout = timeout.max(FIRST_MESSAGE_TIMEOUT_MIN);
         }
-        if self.stream.is_none() {
-            if let Some(moment) = self.not_before {
-                tokio::time::sleep(moment.remaining()).await;
-                self.not_before = None;
+        let stream = match &mut self.stream {
+            Some(stream) => stream,
+            None => {
+                let stream = self.open(timeout).await?;
+                self.stream.insert(stream)
             }
-            let node = self.client.nodes().current();
-            let messages = self.open(node).await.map_err(|error| (node, error))?;
-            self.stream = Some(Stream {
-                node,
-                messages,
-                has_received: false,
-            });
-        }
-        let limits = (self.first_message_timeout(), self.progress_timeout());
-        let Some(stream) = self.stream.as_mut() else {
-            unreachable!("a stream was opened above");
         };
-        let node = stream.node;
-        let limit = if stream.has_received { limits.1 } else { limits.0 };
-        let endpoint = || self.client.endpoint(node).to_string();
-        match tokio::time::timeout(limit, stream.messages.message()).await {
-            Ok(Ok(Some(message))) => {
-                stream.has_received = true;
-                Ok(message)
-            }
-            Ok(Ok(None)) => Err((node, Error::ended(endpoint()))),
-            Ok(Err(status)) => Err((node, Error::from_status(&status, endpoint(), limit))),
-            Err(_) => Err((node, no_response(endpoint(), limit))),
-        }
+        let message = self
+            .node
+            .await_response(timeout, next_message(&mut stream.messages))
+            .await?;
+        stream
+            .stable_at
+            .get_or_insert_with(|| self.client.now().after(STABLE_AFTER));
+        Ok(message)
     }
 
-    async fn open(&self, node: Node) -> Result<Streaming<v1::WatchResponse>, Error> {
-        let endpoint = || self.client.endpoint(node).to_string();
+    async fn open(&mut self, timeout: Duration) -> Result<Stream, Error> {
+        if let Some(retry_at) = self.retry_at {
+            tokio::time::sleep(retry_at.remaining()).await;
+        }
+        self.node = Arc::clone(self.client.nodes.current());
         let mut request = self.request.clone();
         if let Some(position) = self.position() {
             request.start = Some(Start::After(position.clone()));
         }
-        let mut registry = RegistryClient::new(self.client.nodes().channel(node)?);
-        let limit = self.first_message_timeout();
-        match tokio::time::timeout(limit, registry.watch(Request::new(request))).await {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(Error::from_status(&status, endpoint(), limit)),
-            Err(_) => Err(no_response(endpoint(), limit)),
-        }
+        let mut stub = RegistryClient::new(self.node.channel(&self.client.options)?);
+        let response = self.node.await_response(timeout, stub.watch(request)).await?;
+        Ok(Stream {
+            messages: response.into_inner(),
+            stable_at: None,
+        })
     }
 
-    /// Processes a message. Returns an event if it completes a step or reports progress.
-    fn take(&mut self, message: v1::WatchResponse) -> Result<Option<WatchEvent>, Error> {
-        self.failed = 0;
-        match message.kind() {
-            Kind::Snapshot | Kind::Changes => self.stage(message),
-            Kind::Progress => {
-                // A position in the middle of a step would mark the step as complete.
-                if self.staged.is_empty() {
-                    self.view.advance_to(message.position.clone());
-                }
-                Ok(Some(WatchEvent::Progress(message)))
-            }
-            Kind::Canceled => {
-                let status = message.status.unwrap_or_default();
-                Err(Error::from_message(&status, self.endpoint().to_string()))
-            }
-            Kind::Unspecified => {
-                tracing::warn!(kind = message.kind, "ignoring a watch message of unknown kind");
-                Ok(None)
-            }
+    /// Buffers a message. If the message completes a step, applies the step to the view and returns it.
+    fn add_to_step(&mut self, message: v1::WatchResponse) -> Result<Option<Step>, Error> {
+        let (kind, more, position) = (message.kind(), message.more, message.position.clone());
+        if message.reset.is_some() || self.buffer.first().is_some_and(|first| first.kind() != kind) {
+            self.buffer.clear();
         }
-    }
-
-    fn stage(&mut self, message: v1::WatchResponse) -> Result<Option<WatchEvent>, Error> {
-        let begins_anew =
-            message.reset.is_some() || self.staged.first().is_some_and(|first| first.kind() != message.kind());
-        if begins_anew {
-            self.staged.clear();
-        }
-        let more = message.more;
-        let positioned = message.position.is_some();
-        self.staged.push(message);
-        if more {
-            if self.staged.len() >= STAGED_MAX {
-                return Err(self.incomplete("the end of a step"));
-            }
+        self.buffer.push(message);
+        if more && self.buffer.len() < STEP_MESSAGES_MAX {
             return Ok(None);
         }
-        if !positioned {
-            return Err(self.incomplete("the position"));
+        if more || position.is_none() {
+            return Err(self.node.error(ErrorKind::Incomplete("the watch position")));
         }
-        let messages = std::mem::take(&mut self.staged);
-        let Some(first) = messages.first() else {
-            unreachable!("a message was pushed above");
+        let step = Step {
+            snapshot: kind == Kind::Snapshot,
+            reset: self.buffer[0].reset.as_ref().map(v1::Reset::reason),
+            messages: std::mem::take(&mut self.buffer),
         };
-        let snapshot = first.kind() == Kind::Snapshot;
-        let reset = first.reset.as_ref().map(v1::Reset::reason);
         if self.keep_view {
-            self.view.apply_step(snapshot, &messages);
+            self.view.apply_step(step.snapshot, &step.messages);
         } else {
-            self.view
-                .advance_to(messages.last().and_then(|last| last.position.clone()));
+            self.view.position = position;
         }
-        Ok(Some(WatchEvent::Step(Step {
-            snapshot,
-            reset,
-            messages,
-        })))
-    }
-
-    fn incomplete(&self, missing: &'static str) -> Error {
-        Error::Incomplete {
-            endpoint: self.endpoint().to_string(),
-            missing,
-        }
+        Ok(Some(step))
     }
 
     /// Fails over to the next node, or returns the error if it is permanent.
-    fn interrupt(&mut self, node: Node, error: Error) -> Result<WatchEvent, Error> {
+    fn fail_over(&mut self, error: Error) -> Result<WatchEvent, Error> {
+        if self.stable_at().is_some_and(Moment::has_passed) {
+            self.backoff = self.client.backoff(BACKOFF_MAX);
+        }
         self.stream = None;
-        self.pending = None;
-        self.staged.clear();
-        if is_final(&error) {
+        self.buffer.clear();
+        if error.is_permanent() {
             return Err(error);
         }
-        self.interrupted = true;
-        self.failed += 1;
-        self.client.nodes().move_on_from(node);
-        if self.failed == 1 {
-            self.rounds = self.client.pauses(PAUSE_MAX);
-        }
-        if self.failed.is_multiple_of(self.client.nodes().count()) {
-            let pause = self.rounds.next().unwrap_or(PAUSE_MAX);
-            self.not_before = Some(self.client.now().after(pause));
-        }
+        self.is_interrupted = true;
+        self.client.nodes.fail_over(&self.node);
+        self.retry_at = self.backoff.on_failure().map(|delay| self.client.now().after(delay));
         Ok(WatchEvent::Interrupted(error))
+    }
+
+    fn stable_at(&self) -> Option<Moment> {
+        self.stream.as_ref()?.stable_at
     }
 
     /// Returns the time without a message after which the watcher fails over.
@@ -303,36 +260,7 @@ impl Watcher {
             .progress_interval
             .and_then(duration_from_proto)
             .filter(|interval| !interval.is_zero())
-            .unwrap_or(PROGRESS_DEFAULT)
-            * MISSED_MAX
-    }
-
-    fn first_message_timeout(&self) -> Duration {
-        self.progress_timeout().max(FIRST_MIN)
-    }
-}
-
-fn no_response(endpoint: String, waited: Duration) -> Error {
-    Error::Timeout {
-        endpoint,
-        waited,
-        outcome: None,
-    }
-}
-
-/// Returns whether the error is permanent, so that failing over wouldn't help.
-fn is_final(error: &Error) -> bool {
-    match error {
-        Error::Incomplete { .. } => true,
-        Error::Api { .. } | Error::Grpc { .. } => matches!(
-            error.code(),
-            Code::InvalidArgument
-                | Code::OutOfRange
-                | Code::FailedPrecondition
-                | Code::Unauthenticated
-                | Code::PermissionDenied
-                | Code::Unimplemented
-        ),
-        _ => false,
+            .unwrap_or(PROGRESS_INTERVAL_DEFAULT)
+            * MISSED_INTERVALS_MAX
     }
 }

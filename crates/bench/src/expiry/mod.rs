@@ -9,7 +9,10 @@ use std::{
 
 use clap::Args;
 use futures_util::{StreamExt as _, future::try_join_all, stream};
-use roster_api::limits::{LEASES_MAX, RENEWAL_IDS_MAX};
+use roster_api::{
+    limits::RENEWAL_IDS_MAX,
+    time::{duration_to_json, format_duration},
+};
 use serde_json::Map;
 use tokio::task::JoinSet;
 
@@ -18,9 +21,8 @@ use crate::{
     Failure, Session,
     backend::{Backend, Connection as _, ExpiryMessage, Lease, Responses},
     clients::{ClientCore, NodeConnections, Renewer, Writer},
-    durations,
     measure::{Fact, Gaps, LiveCounters, OperationStats, Pace, Report, Schedule, Tally, micros, run_client, time},
-    options::{CommonArgs, TTL_MAX, between, refused, tasks, ttl, wait},
+    options::{CommonArgs, TTL_MAX, parse_delay, parse_leases, parse_tasks, parse_ttl, usage_error},
     run::{Bench, TaskResults},
 };
 
@@ -30,7 +32,7 @@ const CONCURRENT_REGISTRATIONS: usize = 128;
 const TTL_MIN: Duration = Duration::from_secs(2);
 /// The time that the leases of the other clients live beyond the expiry. It must cover the registration of all
 /// instances.
-const OTHERS_TTL_MARGIN: Duration = Duration::from_secs(60 * 60);
+const BACKGROUND_TTL_MARGIN: Duration = Duration::from_secs(60 * 60);
 
 /// Lets many leases expire at the same time
 ///
@@ -47,26 +49,22 @@ Examples:
   roster bench expiry --leases 100000 --ttl 30s --within 30s -o json")]
 pub struct ExpiryBench {
     /// Number of leases that expire at the same time
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = leases)]
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = parse_leases)]
     leases: usize,
     /// TTL of the leases; at least 2s
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = ttl)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
     /// Time after the deadline within which all leases must have expired
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = wait)]
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_delay)]
     within: Duration,
-    /// Number of clients that renew meanwhile; as many others write
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = tasks)]
+    /// Number of background clients that renew, and of those that write
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_tasks)]
     clients: usize,
-    /// Total number of their renewals per second, and of their writes per second
+    /// Total background renewals per second, and writes per second
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: u32,
     #[command(flatten)]
     common: CommonArgs,
-}
-
-fn leases(text: &str) -> Result<usize, String> {
-    between(text, 1, usize::try_from(LEASES_MAX).unwrap_or(usize::MAX))
 }
 
 /// The result of one task.
@@ -80,32 +78,37 @@ enum TaskResult {
 impl ExpiryBench {
     pub(super) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         if self.ttl < TTL_MIN {
-            return refused("--ttl", format!("must be at least {}", durations::exact(TTL_MIN)));
+            return usage_error("--ttl", format!("must be at least {}", format_duration(TTL_MIN)));
         }
         let connections = self.common.connections_for(2 * self.clients);
         let mut bench = Bench::begin(session, &self.common, connections).await?;
-        let found = self.measure(&mut bench).await;
-        bench.finish(found).await
+        let result = self.measure(&mut bench).await;
+        bench.finish(result).await
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
-        let ttl = (self.ttl + self.within + OTHERS_TTL_MARGIN).min(TTL_MAX);
-        let others = bench.grant(2 * self.clients, ttl).await?;
+        let ttl = (self.ttl + self.within + BACKGROUND_TTL_MARGIN).min(TTL_MAX);
+        let background_leases = bench.grant(2 * self.clients, ttl).await?;
         let ids = self.register(bench).await?;
-        let (messages, due) = self.watch_and_renew(bench, &ids).await?;
-        let first_due = due.iter().min().copied().unwrap_or_else(Instant::now);
+        let (messages, deadlines) = self.watch_and_renew(bench, &ids).await?;
+        let first_deadline = deadlines.iter().min().copied().unwrap_or_else(Instant::now);
         let now = Instant::now();
-        // The measurement starts when the first lease is due. The time before it serves as the comparison.
-        let schedule = Schedule::begin(first_due.saturating_duration_since(now), Schedule::OPEN_ENDED);
-        let live = LiveCounters::for_tasks(1);
+        // The measurement starts when the first lease is due. The time before that is the baseline.
+        let schedule = Schedule::begin(first_deadline.saturating_duration_since(now), Schedule::OPEN_ENDED);
+        let counters = LiveCounters::for_tasks(1);
         let mut tasks = JoinSet::new();
-        let last_due = due.iter().max().copied().unwrap_or(first_due);
-        let removals = Removals::of(due);
-        let watching = removals.watch(messages, schedule.clone(), live[0].clone(), last_due + self.within);
-        tasks.spawn(async move { TaskResult::Removals(Box::new(watching.await)) });
-        self.spawn_others(bench, &others, &schedule, &mut tasks);
-        let ran = bench.run_tasks("expiry", &schedule, &live, tasks).await?;
-        Ok(self.report(bench, first_due, last_due, ran))
+        let last_deadline = deadlines.iter().max().copied().unwrap_or(first_deadline);
+        let removals = Removals::new(deadlines);
+        let watch_task = removals.watch(
+            messages,
+            schedule.clone(),
+            counters[0].clone(),
+            last_deadline + self.within,
+        );
+        tasks.spawn(async move { TaskResult::Removals(Box::new(watch_task.await)) });
+        self.spawn_background_clients(bench, &background_leases, &schedule, &mut tasks);
+        let results = bench.run_tasks("expiry", &schedule, &counters, tasks).await?;
+        Ok(self.report(bench, first_deadline, last_deadline, results))
     }
 
     /// Registers the instances, and renews their leases until all are registered. Returns the leases by instance
@@ -114,7 +117,7 @@ impl ExpiryBench {
         let (count, ttl) = (self.leases, self.ttl);
         let (backend, target, service) = (bench.backend(), bench.target.clone(), bench.service(0));
         let work = async move {
-            let mut registering = stream::iter(0..count)
+            let mut registrations = stream::iter(0..count)
                 .map(|number| {
                     let mut connection = target.connection(number);
                     let registration = connection.registration(&service, number.to_string(), None, Lease::Own(ttl));
@@ -128,19 +131,19 @@ impl ExpiryBench {
                 })
                 .buffer_unordered(CONCURRENT_REGISTRATIONS);
             let mut ids = vec![0; count];
-            let mut renewing = tokio::time::interval(ttl / 4);
+            let mut renewal_interval = tokio::time::interval(ttl / 4);
             loop {
-                let registered = tokio::select! {
-                    registered = registering.next() => registered,
-                    _ = renewing.tick() => {
-                        let held: Vec<i64> = ids.iter().copied().filter(|&id| id > 0).collect();
-                        renew(&backend, &held).await?;
+                let result = tokio::select! {
+                    result = registrations.next() => result,
+                    _ = renewal_interval.tick() => {
+                        let lease_ids: Vec<i64> = ids.iter().copied().filter(|&id| id > 0).collect();
+                        renew(&backend, &lease_ids).await?;
                         continue;
                     }
                 };
-                match registered {
-                    Some(registered) => {
-                        let (number, id) = registered?;
+                match result {
+                    Some(result) => {
+                        let (number, id) = result?;
                         ids[number] = id;
                     }
                     None => return Ok(ids),
@@ -160,23 +163,23 @@ impl ExpiryBench {
         let mut connection = bench.target.connection(0);
         let work = async move {
             let messages = connection.watch_expiry(&service).await?;
-            let sent = try_join_all(ids.chunks(RENEWAL_IDS_MAX).map(|chunk| {
+            let renewals = try_join_all(ids.chunks(RENEWAL_IDS_MAX).map(|chunk| {
                 let backend = &backend;
                 async move {
-                    let sent = Instant::now();
-                    renew(backend, chunk).await.map(|()| (sent, chunk.len()))
+                    let sent_at = Instant::now();
+                    renew(backend, chunk).await.map(|()| (sent_at, chunk.len()))
                 }
             }));
-            let due = sent
+            let deadlines = renewals
                 .await?
                 .into_iter()
-                .flat_map(|(sent, count)| vec![sent + ttl; count]);
-            Ok((messages, due.collect()))
+                .flat_map(|(sent_at, count)| vec![sent_at + ttl; count]);
+            Ok((messages, deadlines.collect()))
         };
         bench.set_up("renewing all leases", work).await
     }
 
-    fn spawn_others(
+    fn spawn_background_clients(
         &self,
         bench: &Bench<'_, impl Backend>,
         leases: &[i64],
@@ -184,31 +187,31 @@ impl ExpiryBench {
         tasks: &mut JoinSet<TaskResult>,
     ) {
         let connections: Arc<[_]> = (0..bench.target.connections())
-            .map(|at| bench.target.connection(at))
+            .map(|index| bench.target.connection(index))
             .collect();
         let gaps = Arc::new(Gaps::new());
         for number in 0..self.clients {
-            let other = |lease_id: i64, number: usize| ClientCore {
+            let core = |lease_id: i64, number: usize| ClientCore {
                 connections: NodeConnections::starting_at(connections.clone(), number),
-                pace: Pace::for_task(number, self.clients, Some(self.rate), schedule.began()),
+                pace: Pace::for_task(number, self.clients, Some(self.rate), schedule.started_at()),
                 lease_id,
                 gaps: gaps.clone(),
             };
-            let renewer = Renewer(other(leases[2 * number], number));
+            let renewer = Renewer(core(leases[2 * number], number));
             let writer = Writer {
-                core: other(leases[2 * number + 1], number),
+                core: core(leases[2 * number + 1], number),
                 service: bench.service(1),
                 number,
-                sent: 0,
+                calls: 0,
             };
-            let (of_renewer, of_writer) = (schedule.clone(), schedule.clone());
+            let (renewer_schedule, writer_schedule) = (schedule.clone(), schedule.clone());
             tasks.spawn(async move {
-                let called = run_client(renewer, of_renewer, Arc::default()).await;
-                TaskResult::Renewals(Box::new((called.before, called.measured)))
+                let client_result = run_client(renewer, renewer_schedule, Arc::default()).await;
+                TaskResult::Renewals(Box::new((client_result.warmup_tally, client_result.measured)))
             });
             tasks.spawn(async move {
-                let called = run_client(writer, of_writer, Arc::default()).await;
-                TaskResult::Writes(Box::new((called.before, called.measured)))
+                let client_result = run_client(writer, writer_schedule, Arc::default()).await;
+                TaskResult::Writes(Box::new((client_result.warmup_tally, client_result.measured)))
             });
         }
     }
@@ -216,50 +219,48 @@ impl ExpiryBench {
     fn report(
         &self,
         bench: &Bench<'_, impl Backend>,
-        first_due: Instant,
-        last_due: Instant,
-        ran: TaskResults<TaskResult>,
+        first_deadline: Instant,
+        last_deadline: Instant,
+        results: TaskResults<TaskResult>,
     ) -> Report {
         let (mut renewals, mut writes) = ((Tally::new(), Tally::new()), (Tally::new(), Tally::new()));
-        let mut removals = Removals::of(Vec::new());
-        for came in ran.tasks {
-            match came {
-                TaskResult::Removals(seen) => removals = *seen,
+        let mut removals = Removals::new(Vec::new());
+        for result in results.tasks {
+            match result {
+                TaskResult::Removals(result) => removals = *result,
                 TaskResult::Renewals(tallies) => add(&mut renewals, *tallies),
                 TaskResult::Writes(tallies) => add(&mut writes, *tallies),
             }
         }
         let mut parameters = Map::new();
         parameters.insert("leases".into(), self.leases.into());
-        parameters.insert("ttl".into(), durations::json(self.ttl).into());
-        parameters.insert("within".into(), durations::json(self.within).into());
+        parameters.insert("ttl".into(), duration_to_json(self.ttl).into());
+        parameters.insert("within".into(), duration_to_json(self.within).into());
         parameters.insert("clients".into(), self.clients.into());
         parameters.insert("rate_per_second".into(), self.rate.into());
-        let meanwhile = ran.around.duration;
+        let expiry_duration = results.run_info.duration;
         let missing = removals.missing();
-        let all_gone = removals.last.map(|last| last.saturating_duration_since(last_due));
-        let interrupted = ran.around.interrupted;
+        let last_delay = removals
+            .last_removal_at
+            .map(|last| last.saturating_duration_since(last_deadline));
+        let interrupted = results.run_info.interrupted;
         let main = OperationStats {
             name: "expire",
             tally: removals.tally,
             duration: removals
-                .last
-                .map_or(Duration::ZERO, |last| last.saturating_duration_since(first_due)),
+                .last_removal_at
+                .map_or(Duration::ZERO, |last| last.saturating_duration_since(first_deadline)),
         };
-        let mut report = bench.report("expiry", parameters, ran.around, main);
+        let mut report = bench.report("expiry", parameters, results.run_info, main);
         report.others = [
             ("renew-before", renewals.0, self.ttl),
-            ("renew-meanwhile", renewals.1, meanwhile),
+            ("renew-meanwhile", renewals.1, expiry_duration),
             ("write-before", writes.0, self.ttl),
-            ("write-meanwhile", writes.1, meanwhile),
+            ("write-meanwhile", writes.1, expiry_duration),
         ]
-        .map(|(name, tally, over)| OperationStats {
-            name,
-            tally,
-            duration: over,
-        })
+        .map(|(name, tally, duration)| OperationStats { name, tally, duration })
         .into();
-        let last_us = all_gone.map(micros);
+        let last_us = last_delay.map(micros);
         let line = last_us.map_or_else(String::new, |us| {
             format!("the last lease expired {} after the last deadline", time(us))
         });
@@ -276,7 +277,7 @@ impl ExpiryBench {
         if removals.early > 0 {
             report.violation = Some(format!("{} leases expired early", removals.early));
         } else if missing > 0 && !interrupted {
-            let within = durations::exact(self.within);
+            let within = format_duration(self.within);
             report.violation = Some(format!(
                 "{missing} leases had not expired {within} after their deadline"
             ));
@@ -285,18 +286,18 @@ impl ExpiryBench {
     }
 }
 
-fn add(all: &mut (Tally, Tally), one: (Tally, Tally)) {
-    all.0.merge(one.0);
-    all.1.merge(one.1);
+fn add(total: &mut (Tally, Tally), tallies: (Tally, Tally)) {
+    total.0.merge(tallies.0);
+    total.1.merge(tallies.1);
 }
 
 /// Renews leases. Returns an error if one of them can't be renewed.
 async fn renew(backend: &impl Backend, ids: &[i64]) -> Result<(), Failure> {
     for chunk in ids.chunks(RENEWAL_IDS_MAX) {
-        let left = chunk.len() - backend.renew(chunk).await?;
-        if left > 0 {
+        let failures = chunk.len() - backend.renew(chunk).await?;
+        if failures > 0 {
             return Err(Failure::Failed(format!(
-                "cannot renew {left} leases during the setup: increase --ttl"
+                "cannot renew {failures} leases during the setup: increase --ttl"
             )));
         }
     }

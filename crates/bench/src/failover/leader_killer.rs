@@ -5,12 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use roster_api::time::format_duration;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
     Failure,
     backend::{Backend, Member},
-    durations,
     measure::{Gaps, Schedule},
     target::members,
 };
@@ -36,7 +36,7 @@ pub(super) struct LeaderKiller<B> {
     pub(super) rounds: usize,
     /// The time to wait before and after each kill.
     pub(super) settle: Duration,
-    /// The command that kills the leader. Without it, its process is killed.
+    /// The command that kills the leader. If `None`, the leader's process is sent SIGKILL.
     pub(super) command: Option<String>,
     /// The process ids of the nodes, in the order of the endpoints.
     pub(super) processes: Vec<u32>,
@@ -47,7 +47,7 @@ pub(super) struct LeaderKiller<B> {
 }
 
 impl<B: Backend> LeaderKiller<B> {
-    /// Runs all rounds and then stops the run. An error ends the rounds early.
+    /// Runs all rounds and then stops the run. An error skips the remaining rounds.
     pub(super) async fn run(self) -> (Vec<Round>, Option<Failure>) {
         let mut rounds = Vec::new();
         let mut failure = None;
@@ -56,8 +56,8 @@ impl<B: Backend> LeaderKiller<B> {
                 Ok(Some(round)) => rounds.push(round),
                 // The run was interrupted.
                 Ok(None) => break,
-                Err(failed) => {
-                    failure = Some(failed);
+                Err(error) => {
+                    failure = Some(error);
                     break;
                 }
             }
@@ -67,27 +67,28 @@ impl<B: Backend> LeaderKiller<B> {
     }
 
     async fn round(&self) -> Result<Option<Round>, Failure> {
-        let Some((at, leader)) = self.wait_until_healthy().await? else {
+        let Some((index, leader)) = self.wait_until_healthy().await? else {
             return Ok(None);
         };
         self.schedule.wait_until(Instant::now() + self.settle).await;
         if !self.schedule.is_running() {
             return Ok(None);
         }
-        self.writes.begin();
-        self.renewals.begin();
-        self.kill(at, &leader).await?;
+        self.writes.reset();
+        self.renewals.reset();
+        self.kill(index, &leader).await?;
         self.schedule.wait_until(Instant::now() + self.settle).await;
-        let until = Instant::now() + HEALTHY_TIMEOUT;
-        while self.writes.silent_for() > ACKNOWLEDGEMENT_AGE_MAX || self.renewals.silent_for() > ACKNOWLEDGEMENT_AGE_MAX
+        let deadline = Instant::now() + HEALTHY_TIMEOUT;
+        while self.writes.since_last_ack() > ACKNOWLEDGEMENT_AGE_MAX
+            || self.renewals.since_last_ack() > ACKNOWLEDGEMENT_AGE_MAX
         {
             if !self.schedule.is_running() {
                 return Ok(None);
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return Err(Failure::Unavailable(format!(
                     "calls are still not acknowledged {} after {} was killed",
-                    durations::exact(self.settle + HEALTHY_TIMEOUT),
+                    format_duration(self.settle + HEALTHY_TIMEOUT),
                     leader.name
                 )));
             }
@@ -104,21 +105,21 @@ impl<B: Backend> LeaderKiller<B> {
     /// its index among the endpoints, or `None` if the run is interrupted.
     async fn wait_until_healthy(&self) -> Result<Option<(usize, Member)>, Failure> {
         let endpoints = self.backend.endpoints();
-        let until = Instant::now() + HEALTHY_TIMEOUT;
+        let deadline = Instant::now() + HEALTHY_TIMEOUT;
         while self.schedule.is_running() {
             // If no node responds, try again.
-            let (known, absent) = members(&self.backend).await.unwrap_or_default();
-            let leaders: Vec<&Member> = known.iter().filter(|member| member.is_leader).collect();
+            let (reachable, unreachable) = members(&self.backend).await.unwrap_or_default();
+            let leaders: Vec<&Member> = reachable.iter().filter(|member| member.is_leader).collect();
             if let [leader] = leaders[..]
-                && (absent.is_empty() || self.command.is_none())
-                && let Some(at) = endpoints.iter().position(|endpoint| *endpoint == leader.endpoint)
+                && (unreachable.is_empty() || self.command.is_none())
+                && let Some(index) = endpoints.iter().position(|endpoint| *endpoint == leader.endpoint)
             {
-                return Ok(Some((at, leader.clone())));
+                return Ok(Some((index, leader.clone())));
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 return Err(Failure::Unavailable(format!(
-                    "the cluster is not healthy: {} of {} nodes respond, {} of them lead",
-                    known.len(),
+                    "the cluster is not healthy: {} of {} nodes respond, {} claim to be the leader",
+                    reachable.len(),
                     endpoints.len(),
                     leaders.len()
                 )));
@@ -128,9 +129,9 @@ impl<B: Backend> LeaderKiller<B> {
         Ok(None)
     }
 
-    async fn kill(&self, at: usize, leader: &Member) -> Result<(), Failure> {
+    async fn kill(&self, index: usize, leader: &Member) -> Result<(), Failure> {
         let Some(command) = &self.command else {
-            let id = self.processes.get(at).copied().unwrap_or_default();
+            let id = self.processes.get(index).copied().unwrap_or_default();
             return kill(id);
         };
         let status = tokio::process::Command::new("sh")
@@ -156,6 +157,6 @@ impl<B: Backend> LeaderKiller<B> {
 fn kill(id: u32) -> Result<(), Failure> {
     let process = i32::try_from(id).ok().and_then(Pid::from_raw);
     let process = process.ok_or_else(|| Failure::Usage(format!("--server-pids: invalid process id {id}")))?;
-    let killed = kill_process(process, Signal::KILL);
-    killed.map_err(|error| Failure::Failed(format!("--server-pids: cannot kill process {id}: {error}")))
+    let result = kill_process(process, Signal::KILL);
+    result.map_err(|error| Failure::Failed(format!("--server-pids: cannot kill process {id}: {error}")))
 }

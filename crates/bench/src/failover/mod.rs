@@ -5,6 +5,7 @@ mod leader_killer;
 use std::{sync::Arc, time::Duration};
 
 use clap::Args;
+use roster_api::time::duration_to_json;
 use serde_json::{Map, Value, json};
 use tokio::task::JoinSet;
 
@@ -13,9 +14,8 @@ use crate::{
     Failure, Session,
     backend::Backend,
     clients::{ClientCore, NodeConnections, Renewer, Writer},
-    durations,
     measure::{Fact, Gaps, LiveCounters, OperationStats, Pace, Report, Schedule, Tally, micros, run_client, time},
-    options::{CommonArgs, TTL_MAX, between, refused, tasks, wait},
+    options::{CommonArgs, TTL_MAX, parse_delay, parse_in_range, parse_tasks, usage_error},
     run::{Bench, TaskResults},
     target::transport_endpoint,
 };
@@ -23,7 +23,7 @@ use crate::{
 /// The timeout of a call, after which a client tries the next node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Measures the longest time without an acknowledged write, and renewal, when the leader is killed
+/// Measures the longest time without an acknowledged write or renewal when the leader is killed
 ///
 /// Clients write and renew all the time, and try the next node after an error. Each round waits until the cluster is
 /// healthy, kills the leader, and measures the gap.
@@ -39,16 +39,16 @@ Examples:
   roster bench failover --rounds 5 --kill-command ./kill-and-restart.sh -o json")]
 pub struct FailoverBench {
     /// Number of times that a leader is killed
-    #[arg(long, value_name = "R", default_value_t = 1, value_parser = |text: &str| between(text, 1, 1_000))]
+    #[arg(long, value_name = "R", default_value_t = 1, value_parser = |text: &str| parse_in_range(text, 1, 1_000))]
     rounds: usize,
     /// Command that kills the leader
     #[arg(long, value_name = "COMMAND")]
     kill_command: Option<String>,
     /// Time to wait before and after each kill
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = wait)]
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_delay)]
     settle: Duration,
-    /// Number of clients that write; as many others renew
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = tasks)]
+    /// Number of clients that write, and of those that renew
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_tasks)]
     clients: usize,
     /// Total number of writes per second, and of renewals per second
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
@@ -69,8 +69,8 @@ impl FailoverBench {
         self.check(session.backend.endpoints().len())?;
         let connections = self.common.connections_for(2 * self.clients);
         let mut bench = Bench::begin(session, &self.common, connections).await?;
-        let found = self.measure(&mut bench).await;
-        bench.finish(found).await
+        let result = self.measure(&mut bench).await;
+        bench.finish(result).await
     }
 
     fn check(&self, endpoints: usize) -> Result<(), Failure> {
@@ -79,18 +79,18 @@ impl FailoverBench {
             return Ok(());
         }
         if processes == 0 {
-            return refused("--kill-command", "required unless --server-pids is given");
+            return usage_error("--kill-command", "required unless --server-pids is given");
         }
         if processes != endpoints {
             let problem =
                 format!("got {processes} processes for {endpoints} endpoints: specify one for each, in the same order");
-            return refused("--server-pids", problem);
+            return usage_error("--server-pids", problem);
         }
         let minority = endpoints.saturating_sub(1) / 2;
         if self.rounds > minority {
             let problem =
                 format!("killed processes aren't restarted: of {endpoints} nodes, at most {minority} can fail");
-            return refused("--rounds", problem);
+            return usage_error("--rounds", problem);
         }
         Ok(())
     }
@@ -113,32 +113,36 @@ impl FailoverBench {
         let connections: Arc<[_]> = connections.into();
         let (writes, renewals) = (Arc::new(Gaps::new()), Arc::new(Gaps::new()));
         let schedule = Schedule::open_ended();
-        let live = LiveCounters::for_tasks(2 * self.clients);
+        let counters = LiveCounters::for_tasks(2 * self.clients);
         let mut tasks = JoinSet::new();
         for number in 0..self.clients {
-            let other = |lease_id: i64, gaps: &Arc<Gaps>| ClientCore {
+            let core = |lease_id: i64, gaps: &Arc<Gaps>| ClientCore {
                 connections: NodeConnections::starting_at(connections.clone(), number),
-                pace: Pace::for_task(number, self.clients, Some(self.rate), schedule.began()),
+                pace: Pace::for_task(number, self.clients, Some(self.rate), schedule.started_at()),
                 lease_id,
                 gaps: gaps.clone(),
             };
-            let renewer = Renewer(other(leases[2 * number], &renewals));
+            let renewer = Renewer(core(leases[2 * number], &renewals));
             let writer = Writer {
-                core: other(leases[2 * number + 1], &writes),
+                core: core(leases[2 * number + 1], &writes),
                 service: bench.service(0),
                 number,
-                sent: 0,
+                calls: 0,
             };
-            let (of_renewer, of_writer) = (schedule.clone(), schedule.clone());
-            let (live_renewer, live_writer) = (live[2 * number].clone(), live[2 * number + 1].clone());
+            let (renewer_schedule, writer_schedule) = (schedule.clone(), schedule.clone());
+            let (renewer_counters, writer_counters) = (counters[2 * number].clone(), counters[2 * number + 1].clone());
             tasks.spawn(async move {
-                TaskResult::Renewals(Box::new(run_client(renewer, of_renewer, live_renewer).await.measured))
+                TaskResult::Renewals(Box::new(
+                    run_client(renewer, renewer_schedule, renewer_counters).await.measured,
+                ))
             });
             tasks.spawn(async move {
-                TaskResult::Writes(Box::new(run_client(writer, of_writer, live_writer).await.measured))
+                TaskResult::Writes(Box::new(
+                    run_client(writer, writer_schedule, writer_counters).await.measured,
+                ))
             });
         }
-        let killing = LeaderKiller {
+        let killer = LeaderKiller {
             rounds: self.rounds,
             settle: self.settle,
             command: self.kill_command.clone(),
@@ -149,21 +153,21 @@ impl FailoverBench {
             renewals,
         };
         tasks.spawn(async move {
-            let (rounds, failure) = killing.run().await;
+            let (rounds, failure) = killer.run().await;
             TaskResult::Rounds(rounds, failure)
         });
-        let ran = bench.run_tasks("failover", &schedule, &live, tasks).await?;
-        self.report(bench, ran)
+        let results = bench.run_tasks("failover", &schedule, &counters, tasks).await?;
+        self.report(bench, results)
     }
 
-    fn report(&self, bench: &Bench<'_, impl Backend>, ran: TaskResults<TaskResult>) -> Result<Report, Failure> {
+    fn report(&self, bench: &Bench<'_, impl Backend>, results: TaskResults<TaskResult>) -> Result<Report, Failure> {
         let (mut writes, mut renewals) = (Tally::new(), Tally::new());
         let (mut rounds, mut failure) = (Vec::new(), None);
-        for came in ran.tasks {
-            match came {
+        for result in results.tasks {
+            match result {
                 TaskResult::Writes(tally) => writes.merge(*tally),
                 TaskResult::Renewals(tally) => renewals.merge(*tally),
-                TaskResult::Rounds(done, failed) => (rounds, failure) = (done, failed),
+                TaskResult::Rounds(completed_rounds, error) => (rounds, failure) = (completed_rounds, error),
             }
         }
         if rounds.is_empty()
@@ -174,17 +178,13 @@ impl FailoverBench {
         let mut parameters = Map::new();
         parameters.insert("rounds".into(), self.rounds.into());
         parameters.insert("kill_command".into(), self.kill_command.clone().into());
-        parameters.insert("settle".into(), durations::json(self.settle).into());
+        parameters.insert("settle".into(), duration_to_json(self.settle).into());
         parameters.insert("clients".into(), self.clients.into());
         parameters.insert("rate_per_second".into(), self.rate.into());
-        let over = ran.around.duration;
-        let measure = |name, tally| OperationStats {
-            name,
-            tally,
-            duration: over,
-        };
-        let mut report = bench.report("failover", parameters, ran.around, measure("write", writes));
-        report.others.push(measure("renew", renewals));
+        let duration = results.run_info.duration;
+        let stats = |name, tally| OperationStats { name, tally, duration };
+        let mut report = bench.report("failover", parameters, results.run_info, stats("write", writes));
+        report.others.push(stats("renew", renewals));
         report.facts = facts(&rounds);
         report.violation = failure.map(|failure| failure.to_string());
         Ok(report)
@@ -193,21 +193,21 @@ impl FailoverBench {
 
 /// Returns the gaps of each round, and their median and maximum.
 fn facts(rounds: &[Round]) -> Vec<Fact> {
-    let each = rounds.iter().map(|round| {
+    let details = rounds.iter().map(|round| {
         json!({
             "leader": round.leader,
             "write_gap_us": micros(round.write_gap),
             "renewal_gap_us": micros(round.renewal_gap),
         })
     });
-    let mut facts = vec![Fact::new("rounds", each.collect::<Vec<Value>>(), "")];
-    let mut add = |what, median_field, longest_field, gap: fn(&Round) -> Duration| {
+    let mut facts = vec![Fact::new("rounds", details.collect::<Vec<Value>>(), "")];
+    let mut add = |operation, median_field, longest_field, gap: fn(&Round) -> Duration| {
         let mut gaps: Vec<u64> = rounds.iter().map(|round| micros(gap(round))).collect();
         gaps.sort_unstable();
         let (median, longest) = (gaps.get(gaps.len() / 2).copied(), gaps.last().copied());
         let line = match (median, longest) {
             (Some(median), Some(longest)) => format!(
-                "longest time without an acknowledged {what}: median {}, longest {} ({} rounds)",
+                "longest time without an acknowledged {operation}: median {}, longest {} ({} rounds)",
                 time(median),
                 time(longest),
                 gaps.len()
@@ -230,7 +230,7 @@ fn facts(rounds: &[Round]) -> Vec<Fact> {
 mod tests {
     use super::*;
 
-    fn asked(rounds: usize, kill_command: Option<&str>, server_pids: &[u32]) -> FailoverBench {
+    fn args_with(rounds: usize, kill_command: Option<&str>, server_pids: &[u32]) -> FailoverBench {
         FailoverBench {
             rounds,
             kill_command: kill_command.map(str::to_owned),
@@ -246,15 +246,15 @@ mod tests {
 
     #[test]
     fn impossible_kills_are_rejected() {
-        assert!(asked(10, Some("true"), &[]).check(3).is_ok());
-        assert!(asked(1, None, &[1, 2, 3]).check(3).is_ok());
+        assert!(args_with(10, Some("true"), &[]).check(3).is_ok());
+        assert!(args_with(1, None, &[1, 2, 3]).check(3).is_ok());
         for (args, endpoints, option) in [
-            (asked(1, None, &[]), 3, "--kill-command"),
-            (asked(1, None, &[1, 2]), 3, "--server-pids"),
-            (asked(2, None, &[1, 2, 3]), 3, "--rounds"),
-            (asked(1, None, &[1]), 1, "--rounds"),
+            (args_with(1, None, &[]), 3, "--kill-command"),
+            (args_with(1, None, &[1, 2]), 3, "--server-pids"),
+            (args_with(2, None, &[1, 2, 3]), 3, "--rounds"),
+            (args_with(1, None, &[1]), 1, "--rounds"),
         ] {
-            let failure = args.check(endpoints).expect_err("invalid");
+            let failure = args.check(endpoints).unwrap_err();
             assert!(matches!(failure, Failure::Usage(_)));
             assert!(failure.to_string().starts_with(option), "{}", failure.to_string());
         }

@@ -1,4 +1,4 @@
-//! Runs clients that make one call at a time: each sends its next call when the previous one is answered.
+//! Runs clients that make one call at a time: each sends its next call when the previous one completes.
 
 use std::{
     future::Future,
@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The pause after a failed call, so that clients don't flood a cluster that rejects them.
-const AFTER_ERROR: Duration = Duration::from_millis(10);
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// A client that makes one call at a time.
 pub trait Caller: Send + 'static {
@@ -36,44 +36,48 @@ pub struct ClientResult<C> {
     /// The client in its final state.
     pub caller: C,
     /// The operations that were sent during the warm-up.
-    pub before: Tally,
+    pub warmup_tally: Tally,
     /// The operations that were sent during the measurement.
     pub measured: Tally,
 }
 
 /// Runs a client until the schedule ends or the client is done. An operation is measured if it was sent after the
 /// warm-up. The client waits for its last response, so that slow responses aren't left out.
-pub async fn run_client<C: Caller>(mut caller: C, schedule: Arc<Schedule>, live: Arc<LiveCounters>) -> ClientResult<C> {
-    let (mut before, mut measured) = (Tally::new(), Tally::new());
+pub async fn run_client<C: Caller>(
+    mut caller: C,
+    schedule: Arc<Schedule>,
+    counters: Arc<LiveCounters>,
+) -> ClientResult<C> {
+    let (mut warmup_tally, mut measured) = (Tally::new(), Tally::new());
     while schedule.is_running() && !caller.is_done() {
-        let prepared = caller.prepare(&schedule).await;
-        let sent = Instant::now();
-        let result = match prepared {
+        let preparation = caller.prepare(&schedule).await;
+        let sent_at = Instant::now();
+        let result = match preparation {
             // The schedule may have ended during the preparation.
             Ok(()) if !schedule.is_running() => break,
             Ok(()) => caller.call().await,
-            Err(trouble) => Err(trouble),
+            Err(error) => Err(error),
         };
-        let tally = if schedule.is_measured(sent) {
+        let tally = if schedule.is_measured(sent_at) {
             &mut measured
         } else {
-            &mut before
+            &mut warmup_tally
         };
         match result {
             Ok(operations) => {
-                tally.done(operations, sent.elapsed());
-                live.done(operations);
+                tally.record(operations, sent_at.elapsed());
+                counters.record(operations);
             }
-            Err(trouble) => {
-                tally.failed(trouble);
-                live.failed();
-                schedule.wait_until(Instant::now() + AFTER_ERROR).await;
+            Err(error) => {
+                tally.record_error(error);
+                counters.record_error();
+                schedule.wait_until(Instant::now() + ERROR_BACKOFF).await;
             }
         }
     }
     ClientResult {
         caller,
-        before,
+        warmup_tally,
         measured,
     }
 }
@@ -83,13 +87,13 @@ mod tests {
     use super::*;
 
     /// A client whose calls 3 and 6 fail, and that stops the run with its last call.
-    struct Scripted {
+    struct ScriptedClient {
         calls: u64,
         last: u64,
         schedule: Arc<Schedule>,
     }
 
-    impl Caller for Scripted {
+    impl Caller for ScriptedClient {
         fn is_done(&self) -> bool {
             self.calls > self.last
         }
@@ -107,33 +111,43 @@ mod tests {
         }
     }
 
-    async fn ran(warmup: Duration) -> (ClientResult<Scripted>, (u64, u64)) {
+    async fn run(warmup: Duration) -> (ClientResult<ScriptedClient>, (u64, u64)) {
         let schedule = Schedule::begin(warmup, Duration::from_secs(1_000));
-        let live = LiveCounters::for_tasks(1);
-        let scripted = Scripted {
+        let counters = LiveCounters::for_tasks(1);
+        let client = ScriptedClient {
             calls: 0,
             last: 7,
             schedule: schedule.clone(),
         };
-        let called = run_client(scripted, schedule, live[0].clone()).await;
-        assert_eq!(called.caller.calls, 7);
-        (called, LiveCounters::of_all(&live))
+        let client_result = run_client(client, schedule, counters[0].clone()).await;
+        assert_eq!(client_result.caller.calls, 7);
+        (client_result, LiveCounters::totals(&counters))
     }
 
     #[tokio::test]
     async fn operations_and_errors_are_counted_separately() {
-        let (ClientResult { before, measured, .. }, live) = ran(Duration::ZERO).await;
+        let (
+            ClientResult {
+                warmup_tally, measured, ..
+            },
+            counters,
+        ) = run(Duration::ZERO).await;
         assert_eq!((measured.operations, measured.latency_us.len()), (50, 5));
         assert_eq!(measured.errors.total(), 2);
-        assert_eq!((before.operations, before.errors.total()), (0, 0));
-        assert_eq!(live, (50, 2));
+        assert_eq!((warmup_tally.operations, warmup_tally.errors.total()), (0, 0));
+        assert_eq!(counters, (50, 2));
     }
 
     #[tokio::test]
     async fn warmup_calls_are_counted_separately() {
-        let (ClientResult { before, measured, .. }, live) = ran(Duration::from_secs(100)).await;
+        let (
+            ClientResult {
+                warmup_tally, measured, ..
+            },
+            counters,
+        ) = run(Duration::from_secs(100)).await;
         assert_eq!((measured.operations, measured.errors.total()), (0, 0));
-        assert_eq!((before.operations, before.errors.total()), (50, 2));
-        assert_eq!(live, (50, 2));
+        assert_eq!((warmup_tally.operations, warmup_tally.errors.total()), (50, 2));
+        assert_eq!(counters, (50, 2));
     }
 }

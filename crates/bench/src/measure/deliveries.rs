@@ -1,8 +1,8 @@
 //! Checks that a watcher receives every change, and none of them twice.
 //!
-//! Each writer has `ring` records and changes them in turn: its write N changes record N mod `ring`. A watcher that
-//! keeps up receives the numbers of each writer without a gap. A slow watcher may receive several revisions in one
-//! step, with only the latest change of each record. A change that is missing at the end of a step is therefore
+//! Each writer has `ring_size` records and changes them in turn: its write N changes record N mod `ring_size`. A
+//! watcher that keeps up receives the numbers of each writer without a gap. A slow watcher may receive several
+//! revisions in one step, with only the latest change of each record. A change that is missing after a step is
 //!
 //! - *coalesced*, if its record was written again before the end of the step;
 //! - *lost*, if it was the last write to its record.
@@ -31,12 +31,12 @@ impl Mark {
     pub fn read(text: &[u8]) -> Option<Self> {
         // This runs for each delivered change, so it parses the bytes by hand.
         let mut parts = [None; 3];
-        let mut at = 0;
+        let mut index = 0;
         for &byte in text {
             match byte {
-                b'-' => at += 1,
+                b'-' => index += 1,
                 b'0'..=b'9' => {
-                    let part: &mut Option<u64> = parts.get_mut(at)?;
+                    let part: &mut Option<u64> = parts.get_mut(index)?;
                     let tens = part.unwrap_or(0).checked_mul(10)?;
                     *part = Some(tens.checked_add(u64::from(byte - b'0'))?);
                 }
@@ -49,7 +49,7 @@ impl Mark {
             number: number?,
             sent_us: sent_us?,
         };
-        (at == 2).then_some(mark)
+        (index == 2).then_some(mark)
     }
 }
 
@@ -67,7 +67,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Adds the numbers of another watcher.
+    /// Adds the counts of another watcher.
     pub fn add(&mut self, other: Self) {
         self.lost += other.lost;
         self.duplicated += other.duplicated;
@@ -76,7 +76,7 @@ impl Faults {
     }
 }
 
-/// Numbers of one writer that are missing from a step.
+/// A range of write numbers that is missing from a step.
 #[derive(Clone, Copy, Debug)]
 struct Gap {
     writer: usize,
@@ -88,22 +88,22 @@ struct Gap {
 #[derive(Clone, Debug)]
 pub struct Deliveries {
     /// The number of records of each writer.
-    ring: u64,
-    /// The next expected number of each writer.
+    ring_size: u64,
+    /// The next expected write number of each writer.
     next: Vec<u64>,
-    /// The missing numbers of the current step.
+    /// The missing write numbers of the current step.
     gaps: Vec<Gap>,
-    /// The numbers of each writer in the current snapshot.
+    /// The write numbers of each writer in the current snapshot.
     snapshot: Option<Vec<Vec<u64>>>,
     /// The deliveries so far that were wrong or coalesced.
     pub faults: Faults,
 }
 
 impl Deliveries {
-    /// Creates the state of a watcher that has received nothing. Each of the writers has `ring` records.
-    pub fn nothing(writers: usize, ring: u64) -> Self {
+    /// Creates the state of a watcher that has received nothing. Each of the writers has `ring_size` records.
+    pub fn new(writers: usize, ring_size: u64) -> Self {
         Self {
-            ring,
+            ring_size,
             next: vec![0; writers],
             gaps: Vec::new(),
             snapshot: None,
@@ -143,11 +143,11 @@ impl Deliveries {
         true
     }
 
-    /// Ends a step: from now on, its missing changes are either coalesced or lost.
+    /// Completes a step, and counts its missing changes as either coalesced or lost.
     pub fn end_step(&mut self) {
         for gap in self.gaps.drain(..) {
             // These were the last writes to their records, so no later change replaces them.
-            let last_writes = self.next[gap.writer].saturating_sub(self.ring);
+            let last_writes = self.next[gap.writer].saturating_sub(self.ring_size);
             let lost = gap.to - last_writes.clamp(gap.from, gap.to);
             self.faults.lost += lost;
             self.faults.coalesced += gap.to - gap.from - lost;
@@ -155,17 +155,17 @@ impl Deliveries {
         if let Some(snapshot) = self.snapshot.take() {
             self.faults.resets += 1;
             for (writer, numbers) in snapshot.into_iter().enumerate() {
-                self.replace(writer, numbers);
+                self.check_snapshot(writer, numbers);
             }
         }
     }
 
-    /// Compares the numbers that a snapshot contains of one writer with the expected ones.
-    fn replace(&mut self, writer: usize, mut numbers: Vec<u64>) {
-        let shown = numbers.len() as u64;
+    /// Compares the write numbers of one writer in a snapshot with the expected ones.
+    fn check_snapshot(&mut self, writer: usize, mut numbers: Vec<u64>) {
+        let count = numbers.len() as u64;
         numbers.sort_unstable();
         numbers.dedup();
-        self.faults.duplicated += shown - numbers.len() as u64;
+        self.faults.duplicated += count - numbers.len() as u64;
         let next = self.next[writer];
         let end = numbers.last().map_or(0, |last| last + 1);
         if end < next {
@@ -173,20 +173,20 @@ impl Deliveries {
             self.faults.duplicated += next - end;
             return;
         }
-        let last_writes = end.saturating_sub(self.ring);
-        let of_them = numbers.iter().filter(|&&number| number >= last_writes).count() as u64;
-        self.faults.lost += end - last_writes - of_them;
+        let last_writes = end.saturating_sub(self.ring_size);
+        let last_writes_present = numbers.iter().filter(|&&number| number >= last_writes).count() as u64;
+        self.faults.lost += end - last_writes - last_writes_present;
         // The snapshot contains writes that later ones have replaced.
-        self.faults.duplicated += numbers.len() as u64 - of_them;
-        let news = numbers.iter().filter(|&&number| number >= next).count() as u64;
-        self.faults.coalesced += (end - next).saturating_sub(news);
+        self.faults.duplicated += numbers.len() as u64 - last_writes_present;
+        let new_changes = numbers.iter().filter(|&&number| number >= next).count() as u64;
+        self.faults.coalesced += (end - next).saturating_sub(new_changes);
         self.next[writer] = end;
     }
 
     /// Returns how many changes the watcher has yet to receive, given the number of writes of each writer.
-    pub fn missing(&self, written: &[u64]) -> u64 {
-        let each = written.iter().zip(&self.next);
-        each.map(|(written, next)| written.saturating_sub(*next)).sum()
+    pub fn missing(&self, write_counts: &[u64]) -> u64 {
+        let pairs = write_counts.iter().zip(&self.next);
+        pairs.map(|(count, next)| count.saturating_sub(*next)).sum()
     }
 }
 
@@ -194,21 +194,21 @@ impl Deliveries {
 mod tests {
     use super::*;
 
-    fn put(seen: &mut Deliveries, numbers: impl IntoIterator<Item = u64>) {
+    fn put(deliveries: &mut Deliveries, numbers: impl IntoIterator<Item = u64>) {
         for number in numbers {
-            seen.put(Mark {
+            deliveries.put(Mark {
                 writer: 0,
                 number,
                 sent_us: 0,
             });
         }
-        seen.end_step();
+        deliveries.end_step();
     }
 
-    fn faults(lost: u64, doubled: u64, coalesced: u64, resets: u64) -> Faults {
+    fn faults(lost: u64, duplicated: u64, coalesced: u64, resets: u64) -> Faults {
         Faults {
             lost,
-            duplicated: doubled,
+            duplicated,
             coalesced,
             resets,
         }
@@ -238,75 +238,75 @@ mod tests {
 
     #[test]
     fn complete_deliveries_have_no_faults() {
-        let mut seen = Deliveries::nothing(2, 10);
+        let mut deliveries = Deliveries::new(2, 10);
         for number in 0..100 {
-            put(&mut seen, [number]);
+            put(&mut deliveries, [number]);
         }
-        assert_eq!(seen.faults, Faults::default());
-        assert_eq!(seen.missing(&[100, 0]), 0);
-        assert_eq!(seen.missing(&[103, 2]), 5);
+        assert_eq!(deliveries.faults, Faults::default());
+        assert_eq!(deliveries.missing(&[100, 0]), 0);
+        assert_eq!(deliveries.missing(&[103, 2]), 5);
     }
 
     #[test]
     fn lost_and_duplicated_changes_are_counted() {
-        let mut seen = Deliveries::nothing(1, 10);
-        put(&mut seen, [0, 1, 3]);
-        assert_eq!(seen.faults, faults(1, 0, 0, 0));
-        put(&mut seen, [3]);
-        put(&mut seen, [2]);
-        assert_eq!(seen.faults, faults(1, 2, 0, 0));
+        let mut deliveries = Deliveries::new(1, 10);
+        put(&mut deliveries, [0, 1, 3]);
+        assert_eq!(deliveries.faults, faults(1, 0, 0, 0));
+        put(&mut deliveries, [3]);
+        put(&mut deliveries, [2]);
+        assert_eq!(deliveries.faults, faults(1, 2, 0, 0));
     }
 
     #[test]
     fn overwritten_changes_count_as_coalesced() {
-        let mut seen = Deliveries::nothing(1, 10);
+        let mut deliveries = Deliveries::new(1, 10);
         // 0 to 14 in one step. The records of 0 to 4 were written again.
-        put(&mut seen, 5..15);
-        assert_eq!(seen.faults, faults(0, 0, 5, 0));
+        put(&mut deliveries, 5..15);
+        assert_eq!(deliveries.faults, faults(0, 0, 5, 0));
         // 15 to 39 in one step. Of the last ten, 35 is missing.
-        put(&mut seen, (30..40).filter(|&number| number != 35));
-        assert_eq!(seen.faults, faults(1, 0, 20, 0));
+        put(&mut deliveries, (30..40).filter(|&number| number != 35));
+        assert_eq!(deliveries.faults, faults(1, 0, 20, 0));
     }
 
     #[test]
     fn missing_changes_are_judged_after_the_step() {
-        let mut seen = Deliveries::nothing(1, 4);
-        seen.put(Mark {
+        let mut deliveries = Deliveries::new(1, 4);
+        deliveries.put(Mark {
             writer: 0,
             number: 2,
             sent_us: 0,
         });
-        assert_eq!(seen.faults, Faults::default());
-        put(&mut seen, 3..6);
-        assert_eq!(seen.faults, faults(0, 0, 2, 0));
+        assert_eq!(deliveries.faults, Faults::default());
+        put(&mut deliveries, 3..6);
+        assert_eq!(deliveries.faults, faults(0, 0, 2, 0));
     }
 
     #[test]
     fn snapshot_must_have_last_write_per_record() {
-        let mut seen = Deliveries::nothing(1, 4);
-        put(&mut seen, 0..3);
-        seen.snapshot();
+        let mut deliveries = Deliveries::new(1, 4);
+        put(&mut deliveries, 0..3);
+        deliveries.snapshot();
         // The snapshot is in the order of its keys, not of the writes.
-        put(&mut seen, [8, 9, 6, 7]);
-        assert_eq!(seen.faults, faults(0, 0, 3, 1));
-        assert_eq!(seen.missing(&[10]), 0);
-        seen.snapshot();
-        put(&mut seen, [8, 10, 11]);
-        assert_eq!(seen.faults, faults(1, 0, 3, 2), "9 is missing");
-        seen.snapshot();
-        put(&mut seen, [8, 9, 10]);
-        assert_eq!(seen.faults.duplicated, 1, "11 was delivered before");
+        put(&mut deliveries, [8, 9, 6, 7]);
+        assert_eq!(deliveries.faults, faults(0, 0, 3, 1));
+        assert_eq!(deliveries.missing(&[10]), 0);
+        deliveries.snapshot();
+        put(&mut deliveries, [8, 10, 11]);
+        assert_eq!(deliveries.faults, faults(1, 0, 3, 2), "9 is missing");
+        deliveries.snapshot();
+        put(&mut deliveries, [8, 9, 10]);
+        assert_eq!(deliveries.faults.duplicated, 1, "11 was delivered before");
     }
 
     #[test]
     fn change_of_unknown_writer_is_not_new() {
-        let mut seen = Deliveries::nothing(1, 4);
+        let mut deliveries = Deliveries::new(1, 4);
         let foreign = Mark {
             writer: 1,
             number: 0,
             sent_us: 0,
         };
-        assert!(!seen.put(foreign));
-        assert_eq!(seen.faults.duplicated, 1);
+        assert!(!deliveries.put(foreign));
+        assert_eq!(deliveries.faults.duplicated, 1);
     }
 }

@@ -1,13 +1,13 @@
-//! Formats rates, times and sizes for people.
+//! Formats rates, times and sizes for display.
 
 use std::time::Duration;
 
 /// Returns the rate per second, or 0 if no time has passed.
-pub fn per_second(count: u64, over: Duration) -> f64 {
-    if over.is_zero() {
+pub fn per_second(count: u64, duration: Duration) -> f64 {
+    if duration.is_zero() {
         0.0
     } else {
-        count as f64 / over.as_secs_f64()
+        count as f64 / duration.as_secs_f64()
     }
 }
 

@@ -35,25 +35,25 @@ impl Gaps {
     }
 
     /// Records an acknowledgement.
-    pub fn acknowledged(&self) {
+    pub fn record_ack(&self) {
         let now = self.now_ns();
         let last = self.last_ns.fetch_max(now, Relaxed);
         self.longest_ns.fetch_max(now.saturating_sub(last), Relaxed);
     }
 
     /// Returns the time since the latest acknowledgement.
-    pub fn silent_for(&self) -> Duration {
+    pub fn since_last_ack(&self) -> Duration {
         Duration::from_nanos(self.now_ns().saturating_sub(self.last_ns.load(Relaxed)))
     }
 
     /// Discards the gaps that have ended.
-    pub fn begin(&self) {
+    pub fn reset(&self) {
         self.longest_ns.store(0, Relaxed);
     }
 
-    /// Returns the longest gap since [`Self::begin`], including the current one.
+    /// Returns the longest gap since [`Self::reset`], including the current one.
     pub fn longest(&self) -> Duration {
-        Duration::from_nanos(self.longest_ns.load(Relaxed)).max(self.silent_for())
+        Duration::from_nanos(self.longest_ns.load(Relaxed)).max(self.since_last_ack())
     }
 }
 
@@ -64,20 +64,20 @@ mod tests {
     #[tokio::test]
     async fn longest_gap_includes_the_current_one() {
         let gaps = Gaps::new();
-        gaps.acknowledged();
-        gaps.begin();
+        gaps.record_ack();
+        gaps.reset();
         tokio::time::sleep(Duration::from_millis(30)).await;
         assert!(gaps.longest() >= Duration::from_millis(30), "the gap has not ended");
         // Compare with the elapsed time, not with the duration of the sleep: a busy machine can delay this test at any
         // point.
-        let before = Instant::now();
-        gaps.acknowledged();
-        gaps.acknowledged();
+        let started_at = Instant::now();
+        gaps.record_ack();
+        gaps.record_ack();
         assert!(gaps.longest() >= Duration::from_millis(30), "the longest gap is kept");
-        let silent = gaps.silent_for();
-        assert!(silent <= before.elapsed(), "{silent:?}");
-        gaps.begin();
+        let silence = gaps.since_last_ack();
+        assert!(silence <= started_at.elapsed(), "{silence:?}");
+        gaps.reset();
         let longest = gaps.longest();
-        assert!(longest <= before.elapsed(), "{longest:?}");
+        assert!(longest <= started_at.elapsed(), "{longest:?}");
     }
 }

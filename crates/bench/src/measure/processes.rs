@@ -62,7 +62,7 @@ impl Processes {
     /// # Errors
     /// A process has exited or can't be read.
     pub fn usage(&self) -> Result<Usage, String> {
-        let mut used = Usage {
+        let mut usage = Usage {
             cpu: Duration::ZERO,
             resident_bytes: Vec::new(),
         };
@@ -71,24 +71,25 @@ impl Processes {
                 fs::read_to_string(format!("/proc/{id}/{file}")).map_err(|error| format!("process {id}: {error}"))
             };
             let stat = cpu_time(&read("stat")?);
-            used.cpu += stat.ok_or_else(|| format!("process {id}: /proc/{id}/stat has no CPU times"))?;
+            usage.cpu += stat.ok_or_else(|| format!("process {id}: /proc/{id}/stat has no CPU times"))?;
             let status = resident_bytes(&read("status")?);
-            used.resident_bytes
+            usage
+                .resident_bytes
                 .push(status.ok_or_else(|| format!("process {id} has exited: it has no resident memory"))?);
         }
-        Ok(used)
+        Ok(usage)
     }
 
-    /// Returns the usage between `begin`, an earlier result of [`Self::usage`], and now.
-    pub fn usage_since(&self, begin: Option<Result<Usage, String>>) -> ServerUsage {
+    /// Returns the usage between `start`, an earlier result of [`Self::usage`], and now.
+    pub fn usage_since(&self, start: Option<Result<Usage, String>>) -> ServerUsage {
         if self.is_empty() {
             return ServerUsage::NotRequested;
         }
-        let Some(begin) = begin else {
+        let Some(start) = start else {
             return ServerUsage::Unknown("the run ended during the warm-up".into());
         };
-        match (begin, self.usage()) {
-            (Ok(begin), Ok(end)) => ServerUsage::Known(begin, end),
+        match (start, self.usage()) {
+            (Ok(start), Ok(end)) => ServerUsage::Known(start, end),
             (Err(problem), _) | (_, Err(problem)) => ServerUsage::Unknown(problem),
         }
     }
@@ -137,8 +138,8 @@ mod tests {
     #[test]
     fn error_names_missing_process() {
         let processes = Processes::new(&[std::process::id()]).expect("this process is running");
-        let used = processes.usage().expect("this process is running");
-        assert!(used.total_resident_bytes() > 0);
+        let usage = processes.usage().expect("this process is running");
+        assert!(usage.total_resident_bytes() > 0);
         // Larger than any process id on Linux.
         let problem = Processes::new(&[u32::MAX]).expect_err("no such process");
         assert!(problem.contains("process 4294967295"), "{problem}");
@@ -149,7 +150,7 @@ mod tests {
         assert_eq!(Processes::default().usage_since(None), ServerUsage::NotRequested);
         let processes = Processes::new(&[std::process::id()]).expect("this process is running");
         assert!(matches!(processes.usage_since(None), ServerUsage::Unknown(_)));
-        let gone = Some(Err("process 1 has exited".to_owned()));
-        assert!(matches!(processes.usage_since(gone), ServerUsage::Unknown(_)));
+        let error = Some(Err("process 1 has exited".to_owned()));
+        assert!(matches!(processes.usage_since(error), ServerUsage::Unknown(_)));
     }
 }

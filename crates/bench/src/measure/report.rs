@@ -30,14 +30,14 @@ pub struct OperationStats {
     pub duration: Duration,
 }
 
-/// A further result of a workload.
+/// An additional result of a workload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fact {
     /// The name of the JSON field, which ends with the unit.
     pub field: &'static str,
-    /// The value for scripts.
+    /// The JSON value.
     pub value: Value,
-    /// The line for people. An empty line isn't printed.
+    /// The human-readable line. An empty line isn't printed.
     pub line: String,
 }
 
@@ -65,16 +65,16 @@ pub struct Report {
     pub main: OperationStats,
     /// Other operations that took place at the same time.
     pub others: Vec<OperationStats>,
-    /// Further results.
+    /// Additional results.
     pub facts: Vec<Fact>,
     /// The resources that the servers used during the measurement.
     pub server: ServerUsage,
-    /// The violation of a promise, which makes the command fail.
+    /// A violated guarantee, which makes the command fail.
     pub violation: Option<String>,
 }
 
 impl Report {
-    pub(crate) fn measures(&self) -> impl Iterator<Item = &OperationStats> {
+    pub(crate) fn all_stats(&self) -> impl Iterator<Item = &OperationStats> {
         std::iter::once(&self.main).chain(&self.others)
     }
 
@@ -89,8 +89,8 @@ impl Report {
             return None;
         }
         let cpu = end.cpu.saturating_sub(begin.cpu).as_secs_f64() * 1e6;
-        let grown = signed(end.total_resident_bytes()) - signed(begin.total_resident_bytes());
-        Some((cpu / operations as f64, grown as f64 / operations as f64))
+        let growth = signed(end.total_resident_bytes()) - signed(begin.total_resident_bytes());
+        Some((cpu / operations as f64, growth as f64 / operations as f64))
     }
 
     /// Returns the JSON object.
@@ -102,8 +102,8 @@ impl Report {
         object.insert("interrupted".into(), self.interrupted.into());
         object.insert("measured_seconds".into(), self.main.duration.as_secs_f64().into());
         object.extend(self.main.fields());
-        for measure in &self.others {
-            object.insert(measure.name.replace([' ', '-'], "_"), measure.fields().into());
+        for stats in &self.others {
+            object.insert(stats.name.replace([' ', '-'], "_"), stats.fields().into());
         }
         for fact in &self.facts {
             object.insert(fact.field.into(), fact.value.clone());
@@ -115,19 +115,19 @@ impl Report {
     /// Returns `null` if no process ids were given. If the usage is unknown, its fields are `null` and `problem` has
     /// the reason.
     fn server_object(&self) -> Value {
-        let (known, problem) = match &self.server {
+        let (usage, problem) = match &self.server {
             ServerUsage::NotRequested => return Value::Null,
             ServerUsage::Unknown(problem) => (None, Some(problem)),
             ServerUsage::Known(begin, end) => (Some((begin, end)), None),
         };
-        let each = self.per_operation();
+        let per_operation = self.per_operation();
         json!({
-            "processes": known.map(|(_, end)| end.resident_bytes.len()),
-            "cpu_seconds": known.map(|(begin, end)| end.cpu.saturating_sub(begin.cpu).as_secs_f64()),
-            "cpu_us_per_operation": each.map(|(cpu_us, _)| cpu_us),
-            "resident_bytes_begin": known.map(|(begin, _)| &begin.resident_bytes),
-            "resident_bytes_end": known.map(|(_, end)| &end.resident_bytes),
-            "resident_bytes_per_operation": each.map(|(_, resident_bytes)| resident_bytes),
+            "processes": usage.map(|(_, end)| end.resident_bytes.len()),
+            "cpu_seconds": usage.map(|(begin, end)| end.cpu.saturating_sub(begin.cpu).as_secs_f64()),
+            "cpu_us_per_operation": per_operation.map(|(cpu_us, _)| cpu_us),
+            "resident_bytes_begin": usage.map(|(begin, _)| &begin.resident_bytes),
+            "resident_bytes_end": usage.map(|(_, end)| &end.resident_bytes),
+            "resident_bytes_per_operation": per_operation.map(|(_, resident_bytes)| resident_bytes),
             "problem": problem,
         })
     }
@@ -140,8 +140,8 @@ impl OperationStats {
 
     fn fields(&self) -> Map<String, Value> {
         let tally = &self.tally;
-        let known = !tally.latency_us.is_empty();
-        let quantile = |share| Value::from(known.then(|| tally.latency_us.value_at_quantile(share)));
+        let has_samples = !tally.latency_us.is_empty();
+        let quantile = |quantile| Value::from(has_samples.then(|| tally.latency_us.value_at_quantile(quantile)));
         let by_reason: Map<String, Value> = tally
             .errors
             .iter()
@@ -153,7 +153,7 @@ impl OperationStats {
         fields.insert("p50_us".into(), quantile(0.5));
         fields.insert("p99_us".into(), quantile(0.99));
         fields.insert("p999_us".into(), quantile(0.999));
-        fields.insert("max_us".into(), known.then(|| tally.latency_us.max()).into());
+        fields.insert("max_us".into(), has_samples.then(|| tally.latency_us.max()).into());
         fields.insert("errors".into(), tally.errors.total().into());
         fields.insert("errors_by_reason".into(), by_reason.into());
         fields

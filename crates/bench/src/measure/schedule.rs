@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 /// The warm-up and the measurement, which can be stopped early.
 #[derive(Debug)]
 pub struct Schedule {
-    began: Instant,
+    started_at: Instant,
     measured_from: Instant,
-    until: Instant,
+    ends_at: Instant,
     /// Checked before each operation, because it is cheaper than the token. The token wakes waiting tasks.
-    stopped: AtomicBool,
+    is_stopped: AtomicBool,
     token: CancellationToken,
 }
 
@@ -27,13 +27,13 @@ impl Schedule {
 
     /// Starts the warm-up now.
     pub fn begin(warmup: Duration, measured: Duration) -> Arc<Self> {
-        let began = Instant::now();
-        let measured_from = began + warmup;
+        let started_at = Instant::now();
+        let measured_from = started_at + warmup;
         Arc::new(Self {
-            began,
+            started_at,
             measured_from,
-            until: measured_from + measured,
-            stopped: AtomicBool::new(false),
+            ends_at: measured_from + measured,
+            is_stopped: AtomicBool::new(false),
             token: CancellationToken::new(),
         })
     }
@@ -44,8 +44,8 @@ impl Schedule {
     }
 
     /// Returns the start of the warm-up.
-    pub fn began(&self) -> Instant {
-        self.began
+    pub fn started_at(&self) -> Instant {
+        self.started_at
     }
 
     /// Returns the start of the measurement. Operations that are sent later are measured.
@@ -55,12 +55,12 @@ impl Schedule {
 
     /// Returns whether tasks should send more operations.
     pub fn is_running(&self) -> bool {
-        !self.stopped.load(Relaxed) && Instant::now() < self.until
+        !self.is_stopped.load(Relaxed) && Instant::now() < self.ends_at
     }
 
     /// Returns whether an operation that was sent at this time is measured.
-    pub fn is_measured(&self, sent: Instant) -> bool {
-        sent >= self.measured_from
+    pub fn is_measured(&self, sent_at: Instant) -> bool {
+        sent_at >= self.measured_from
     }
 
     /// Returns the time since the start of the measurement.
@@ -70,13 +70,13 @@ impl Schedule {
 
     /// Returns the planned duration of the measurement, or `None` if it lasts until it is stopped.
     fn planned(&self) -> Option<Duration> {
-        let planned = self.until - self.measured_from;
+        let planned = self.ends_at - self.measured_from;
         (planned < Self::OPEN_ENDED).then_some(planned)
     }
 
-    /// Ends the run early.
+    /// Stops the run early.
     pub fn stop(&self) {
-        self.stopped.store(true, Relaxed);
+        self.is_stopped.store(true, Relaxed);
         self.token.cancel();
     }
 
@@ -84,29 +84,29 @@ impl Schedule {
     pub async fn wait_for_end(&self) {
         tokio::select! {
             () = self.token.cancelled() => {}
-            () = tokio::time::sleep_until(self.until.into()) => {}
+            () = tokio::time::sleep_until(self.ends_at.into()) => {}
         }
     }
 
-    /// Waits until `then`, or until the run ends.
-    pub async fn wait_until(&self, then: Instant) {
+    /// Waits until `deadline`, or until the run ends.
+    pub async fn wait_until(&self, deadline: Instant) {
         tokio::select! {
             () = self.wait_for_end() => {}
-            () = tokio::time::sleep_until(then.into()) => {}
+            () = tokio::time::sleep_until(deadline.into()) => {}
         }
     }
 
-    /// Returns the progress for people, such as `3 of 10 s`.
+    /// Returns the progress for display, such as `3 of 10 s`.
     pub fn progress(&self) -> String {
         let now = Instant::now();
         if now < self.measured_from {
-            let left = (self.measured_from - now).as_secs() + 1;
-            return format!("warming up, {left} s to go");
+            let remaining = (self.measured_from - now).as_secs() + 1;
+            return format!("warming up, {remaining} s to go");
         }
-        let gone = self.measured().as_secs();
+        let elapsed = self.measured().as_secs();
         match self.planned() {
-            Some(planned) => format!("{gone} of {} s", planned.as_secs()),
-            None => format!("{gone} s"),
+            Some(planned) => format!("{elapsed} of {} s", planned.as_secs()),
+            None => format!("{elapsed} s"),
         }
     }
 }
@@ -115,9 +115,9 @@ impl Schedule {
 #[derive(Debug, Default)]
 pub struct LiveCounters {
     /// The number of completed operations.
-    pub done: AtomicU64,
+    pub operations: AtomicU64,
     /// The number of failed calls.
-    pub failed: AtomicU64,
+    pub errors: AtomicU64,
 }
 
 impl LiveCounters {
@@ -127,19 +127,22 @@ impl LiveCounters {
     }
 
     /// Adds completed operations.
-    pub fn done(&self, operations: u64) {
-        self.done.fetch_add(operations, Relaxed);
+    pub fn record(&self, operations: u64) {
+        self.operations.fetch_add(operations, Relaxed);
     }
 
     /// Adds a failed call.
-    pub fn failed(&self) {
-        self.failed.fetch_add(1, Relaxed);
+    pub fn record_error(&self) {
+        self.errors.fetch_add(1, Relaxed);
     }
 
     /// Returns the totals of completed operations and of failed calls.
-    pub fn of_all(live: &[Arc<Self>]) -> (u64, u64) {
-        live.iter().fold((0, 0), |(done, failed), task| {
-            (done + task.done.load(Relaxed), failed + task.failed.load(Relaxed))
+    pub fn totals(counters: &[Arc<Self>]) -> (u64, u64) {
+        counters.iter().fold((0, 0), |(operations, errors), task| {
+            (
+                operations + task.operations.load(Relaxed),
+                errors + task.errors.load(Relaxed),
+            )
         })
     }
 }
@@ -154,21 +157,21 @@ pub struct Pace {
 impl Pace {
     /// Creates the pace of one of `tasks` tasks, which together act `per_second` times a second, evenly spread.
     pub fn for_task(number: usize, tasks: usize, per_second: Option<u32>, begin: Instant) -> Self {
-        let each = |per_second: u32| Duration::from_secs(1) / per_second;
+        let period = |per_second: u32| Duration::from_secs(1) / per_second;
         let factor = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         Self {
-            interval: per_second.map(|per_second| each(per_second) * factor(tasks)),
-            next: begin + per_second.map_or(Duration::ZERO, |per_second| each(per_second) * factor(number)),
+            interval: per_second.map(|per_second| period(per_second) * factor(tasks)),
+            next: begin + per_second.map_or(Duration::ZERO, |per_second| period(per_second) * factor(number)),
         }
     }
 
-    /// Waits for the next turn. Missed turns aren't made up for.
+    /// Waits for the next tick. Missed ticks are skipped.
     pub async fn tick(&mut self, schedule: &Schedule) {
         let Some(interval) = self.interval else { return };
         schedule.wait_until(self.next).await;
         // A task that is less than one interval late keeps its schedule.
-        let missed = Instant::now().saturating_duration_since(self.next) > interval;
-        self.next = if missed { Instant::now() } else { self.next } + interval;
+        let is_late = Instant::now().saturating_duration_since(self.next) > interval;
+        self.next = if is_late { Instant::now() } else { self.next } + interval;
     }
 }
 
@@ -200,7 +203,7 @@ mod tests {
     #[tokio::test]
     async fn only_paced_tasks_wait() {
         let schedule = Schedule::open_ended();
-        let begin = schedule.began();
+        let begin = schedule.started_at();
         let mut paced = Pace::for_task(1, 2, Some(100), begin);
         assert_eq!(paced.next, begin + Duration::from_millis(10));
         paced.tick(&schedule).await;
@@ -213,10 +216,10 @@ mod tests {
 
     #[test]
     fn live_counters_add_up() {
-        let live = LiveCounters::for_tasks(2);
-        live[0].done(3);
-        live[1].done(4);
-        live[1].failed();
-        assert_eq!(LiveCounters::of_all(&live), (7, 1));
+        let counters = LiveCounters::for_tasks(2);
+        counters[0].record(3);
+        counters[1].record(4);
+        counters[1].record_error();
+        assert_eq!(LiveCounters::totals(&counters), (7, 1));
     }
 }

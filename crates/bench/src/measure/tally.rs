@@ -15,7 +15,7 @@ const SIGNIFICANT_DIGITS: u8 = 3;
 pub struct CallError {
     /// The reason by which errors are counted: the API's, or else the gRPC code or the kind of connection error.
     pub reason: &'static str,
-    /// The message for people.
+    /// The human-readable message.
     pub message: String,
 }
 
@@ -35,15 +35,15 @@ pub struct Errors(BTreeMap<&'static str, (u64, String)>);
 
 impl Errors {
     /// Adds an error.
-    pub fn add(&mut self, trouble: CallError) {
-        self.add_many(trouble, 1);
+    pub fn add(&mut self, error: CallError) {
+        self.add_many(error, 1);
     }
 
     /// Adds `count` errors of the same reason.
-    pub fn add_many(&mut self, trouble: CallError, count: u64) {
+    pub fn add_many(&mut self, error: CallError, count: u64) {
         if count > 0 {
-            let (known, _) = self.0.entry(trouble.reason).or_insert((0, trouble.message));
-            *known += count;
+            let (total, _) = self.0.entry(error.reason).or_insert((0, error.message));
+            *total += count;
         }
     }
 
@@ -96,14 +96,14 @@ impl Tally {
     }
 
     /// Records `operations` that took this long together. More than an hour counts as an hour.
-    pub fn done(&mut self, operations: u64, took: Duration) {
+    pub fn record(&mut self, operations: u64, latency: Duration) {
         self.operations += operations;
-        self.latency_us.saturating_record(micros(took));
+        self.latency_us.saturating_record(micros(latency));
     }
 
     /// Records a failed operation.
-    pub fn failed(&mut self, trouble: CallError) {
-        self.errors.add(trouble);
+    pub fn record_error(&mut self, error: CallError) {
+        self.errors.add(error);
     }
 
     /// Adds the measurements of another task.
@@ -117,16 +117,16 @@ impl Tally {
 
     /// Merges the tallies of all tasks.
     pub fn merged(tallies: impl IntoIterator<Item = Self>) -> Self {
-        tallies.into_iter().fold(Self::new(), |mut all, one| {
-            all.merge(one);
-            all
+        tallies.into_iter().fold(Self::new(), |mut total, tally| {
+            total.merge(tally);
+            total
         })
     }
 }
 
 /// Converts a duration to whole microseconds.
-pub fn micros(span: Duration) -> u64 {
-    u64::try_from(span.as_micros()).unwrap_or(u64::MAX)
+pub fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -135,27 +135,27 @@ mod tests {
 
     #[test]
     fn merged_tallies_add_up() {
-        let mut one = Tally::new();
-        one.done(2, Duration::from_micros(100));
-        one.failed(CallError::new("NO_LEADER", "first"));
+        let mut tally = Tally::new();
+        tally.record(2, Duration::from_micros(100));
+        tally.record_error(CallError::new("NO_LEADER", "first"));
         let mut other = Tally::new();
-        other.done(1, Duration::from_micros(300));
-        other.failed(CallError::new("NO_LEADER", "second"));
-        other.failed(CallError::new("FENCED", "third"));
-        let all = Tally::merged([one, other]);
+        other.record(1, Duration::from_micros(300));
+        other.record_error(CallError::new("NO_LEADER", "second"));
+        other.record_error(CallError::new("FENCED", "third"));
+        let total = Tally::merged([tally, other]);
         assert_eq!(
-            (all.operations, all.latency_us.len(), all.latency_us.max()),
+            (total.operations, total.latency_us.len(), total.latency_us.max()),
             (3, 2, 300)
         );
-        assert_eq!(all.errors.total(), 3);
-        let errors: Vec<_> = all.errors.iter().collect();
+        assert_eq!(total.errors.total(), 3);
+        let errors: Vec<_> = total.errors.iter().collect();
         assert_eq!(errors, [("FENCED", 1, "third"), ("NO_LEADER", 2, "first")]);
     }
 
     #[test]
     fn latency_is_capped_at_one_hour() {
         let mut tally = Tally::new();
-        tally.done(1, Duration::from_secs(100_000));
+        tally.record(1, Duration::from_secs(100_000));
         let longest = tally.latency_us.max();
         assert!(longest >= LATENCY_MAX_US - LATENCY_MAX_US / 1_000, "{longest}");
     }

@@ -1,4 +1,4 @@
-//! Formats the report of a run for people, and decides whether the run failed.
+//! Formats the report of a run for display, and decides whether the run failed.
 
 use crate::{
     Failure,
@@ -25,12 +25,12 @@ impl Report {
         let facts = self.facts.iter().map(|fact| fact.line.clone());
         let mut lines: Vec<String> = facts.filter(|line| !line.is_empty()).collect();
         if let ServerUsage::Known(_, end) = &self.server {
-            let each: Vec<String> = end.resident_bytes.iter().map(|&size| bytes(signed(size))).collect();
-            lines.push(format!("server memory at the end: {}", each.join(", ")));
+            let sizes: Vec<String> = end.resident_bytes.iter().map(|&size| bytes(signed(size))).collect();
+            lines.push(format!("server memory at the end: {}", sizes.join(", ")));
         }
-        for measure in self.measures() {
-            for (reason, count, message) in measure.tally.errors.iter() {
-                let name = measure.name;
+        for stats in self.all_stats() {
+            for (reason, count, message) in stats.tally.errors.iter() {
+                let name = stats.name;
                 lines.push(format!(
                     "failed {name} operations: {count} with {reason}, first error: {message}"
                 ));
@@ -51,10 +51,10 @@ impl Report {
         notes
     }
 
-    /// Returns an error if a promise was violated, or if all operations failed.
-    pub(crate) fn judge(&self) -> Result<(), Failure> {
-        if let Some(broken) = &self.violation {
-            return Err(Failure::Failed(broken.clone()));
+    /// Returns an error if a guarantee was violated, or if all operations failed.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        if let Some(violation) = &self.violation {
+            return Err(Failure::Failed(violation.clone()));
         }
         let tally = &self.main.tally;
         match tally.errors.iter().next() {
@@ -68,24 +68,24 @@ impl Report {
     /// Returns a table row for each kind of operation.
     pub fn rows(&self) -> Vec<[String; 10]> {
         let mut rows = Vec::new();
-        for (at, measure) in self.measures().enumerate() {
-            let tally = &measure.tally;
-            let known = !tally.latency_us.is_empty();
-            let quantile = |share| known.then(|| tally.latency_us.value_at_quantile(share));
+        for (index, stats) in self.all_stats().enumerate() {
+            let tally = &stats.tally;
+            let has_samples = !tally.latency_us.is_empty();
+            let quantile = |quantile| has_samples.then(|| tally.latency_us.value_at_quantile(quantile));
             let time = |us: Option<u64>| us.map_or_else(|| "-".to_owned(), time);
-            let (cpu, memory) = if at == 0 {
+            let (cpu, memory) = if index == 0 {
                 self.server_cells()
             } else {
                 (String::new(), String::new())
             };
             rows.push([
-                measure.name.to_owned(),
+                stats.name.to_owned(),
                 tally.operations.to_string(),
-                rate(measure.per_second()),
+                rate(stats.per_second()),
                 time(quantile(0.5)),
                 time(quantile(0.99)),
                 time(quantile(0.999)),
-                time(known.then(|| tally.latency_us.max())),
+                time(has_samples.then(|| tally.latency_us.max())),
                 tally.errors.total().to_string(),
                 cpu,
                 memory,
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
     use crate::measure::{CallError, Fact, OperationStats, Tally, Usage};
 
-    fn used(cpu_ms: u64, resident_bytes: u64) -> Usage {
+    fn usage(cpu_ms: u64, resident_bytes: u64) -> Usage {
         Usage {
             cpu: Duration::from_millis(cpu_ms),
             resident_bytes: vec![resident_bytes, resident_bytes],
@@ -124,9 +124,9 @@ mod tests {
     fn report(server: ServerUsage) -> Report {
         let mut tally = Tally::new();
         for ms in 1..=100 {
-            tally.done(1, Duration::from_millis(ms));
+            tally.record(1, Duration::from_millis(ms));
         }
-        tally.failed(CallError::new("NO_LEADER", "none is known"));
+        tally.record_error(CallError::new("NO_LEADER", "none is known"));
         Report {
             workload: "register",
             parameters: [("clients".to_owned(), Value::from(16))].into_iter().collect(),
@@ -149,9 +149,9 @@ mod tests {
 
     #[test]
     fn table_shows_rates_latencies_errors_and_usage() {
-        let known = ServerUsage::Known(used(100, 1_000_000), used(200, 1_005_000));
-        let report = report(known);
-        assert!(report.judge().is_ok());
+        let server = ServerUsage::Known(usage(100, 1_000_000), usage(200, 1_005_000));
+        let report = report(server);
+        assert!(report.check().is_ok());
         let rows: Vec<String> = report.rows().iter().map(|row| row.join("|")).collect();
         assert_eq!(
             rows,
@@ -183,8 +183,8 @@ mod tests {
 
     #[test]
     fn json_output_is_one_object() {
-        let known = ServerUsage::Known(used(100, 1_000_000), used(200, 900_000));
-        let object = report(known).object();
+        let server = ServerUsage::Known(usage(100, 1_000_000), usage(200, 900_000));
+        let object = report(server).object();
         assert_eq!(object["workload"], "register");
         assert_eq!(object["parameters"]["clients"], 16);
         assert_eq!(object["operations"], 100);
@@ -206,18 +206,18 @@ mod tests {
 
     #[test]
     fn violation_or_lack_of_successes_fails_the_run() {
-        let mut broken = report(ServerUsage::NotRequested);
-        broken.violation = Some("1 event was lost".into());
+        let mut with_violation = report(ServerUsage::NotRequested);
+        with_violation.violation = Some("1 event was lost".into());
         assert!(
-            broken
-                .judge()
+            with_violation
+                .check()
                 .is_err_and(|failure| failure.to_string() == "1 event was lost")
         );
-        let mut failed = report(ServerUsage::NotRequested);
-        failed.main.tally.operations = 0;
+        let mut without_successes = report(ServerUsage::NotRequested);
+        without_successes.main.tally.operations = 0;
         assert!(
-            failed
-                .judge()
+            without_successes
+                .check()
                 .is_err_and(|failure| failure.to_string().contains("NO_LEADER"))
         );
     }

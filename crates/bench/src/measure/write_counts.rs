@@ -11,35 +11,35 @@ use tokio::sync::oneshot;
 #[derive(Debug)]
 pub struct WriteCounts {
     counts: Vec<AtomicU64>,
-    writing: AtomicUsize,
-    waiting: Mutex<Vec<oneshot::Sender<()>>>,
+    active_writers: AtomicUsize,
+    waiters: Mutex<Vec<oneshot::Sender<()>>>,
 }
 
 impl WriteCounts {
     /// Creates the counters for this number of writers.
-    pub fn by(writers: usize) -> Arc<Self> {
+    pub fn new(writers: usize) -> Arc<Self> {
         Arc::new(Self {
             counts: (0..writers).map(|_| AtomicU64::new(0)).collect(),
-            writing: AtomicUsize::new(writers),
-            waiting: Mutex::default(),
+            active_writers: AtomicUsize::new(writers),
+            waiters: Mutex::default(),
         })
     }
 
-    /// Returns a receiver that is signalled when all writers are done. Call this before the first writer ends.
+    /// Returns a receiver that is signalled when all writers are done. Call this before the first writer finishes.
     pub fn wait(&self) -> oneshot::Receiver<()> {
-        let (tell, wait) = oneshot::channel();
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).push(tell);
-        wait
+        let (tx, rx) = oneshot::channel();
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner).push(tx);
+        rx
     }
 
     /// Records that a writer is done, with its number of acknowledged writes.
-    pub fn done(&self, writer: usize, count: u64) {
+    pub fn finish(&self, writer: usize, count: u64) {
         self.counts[writer].store(count, Ordering::Release);
-        if self.writing.fetch_sub(1, Ordering::AcqRel) == 1 {
-            let waiting = std::mem::take(&mut *self.waiting.lock().unwrap_or_else(PoisonError::into_inner));
-            for tell in waiting {
-                // The receiver may have been dropped because its stream has ended.
-                let _listens = tell.send(());
+        if self.active_writers.fetch_sub(1, Ordering::AcqRel) == 1 {
+            let waiters = std::mem::take(&mut *self.waiters.lock().unwrap_or_else(PoisonError::into_inner));
+            for tx in waiters {
+                // The receiver may have been dropped because its stream has closed.
+                tx.send(()).ok();
             }
         }
     }
@@ -56,12 +56,12 @@ mod tests {
 
     #[tokio::test]
     async fn last_writer_signals_waiting_tasks() {
-        let written = WriteCounts::by(2);
-        let mut wait = written.wait();
-        written.done(1, 7);
-        assert!(wait.try_recv().is_err());
-        written.done(0, 5);
-        wait.await.expect("all writers are done");
-        assert_eq!(written.counts(), [5, 7]);
+        let write_counts = WriteCounts::new(2);
+        let mut rx = write_counts.wait();
+        write_counts.finish(1, 7);
+        assert!(rx.try_recv().is_err());
+        write_counts.finish(0, 5);
+        rx.await.expect("all writers are done");
+        assert_eq!(write_counts.counts(), [5, 7]);
     }
 }

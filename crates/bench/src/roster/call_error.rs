@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use roster_client::{Error, code_name};
+use roster_client::{Error, ErrorKind, code_name};
 use tonic::Status;
 
 use crate::measure::CallError;
@@ -10,14 +10,14 @@ use crate::measure::CallError;
 /// The reason is the one in the API's `ErrorInfo`. Without one, it is the gRPC code or the kind of connection error.
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
-        let error = Error::from_status(&status, "the node".into(), Duration::ZERO);
-        let reason = match &error {
-            Error::Api { detail, .. } => return Self::new(detail.reason.name(), &*detail.message),
-            Error::Grpc { code, message, .. } => return Self::new(code_name(*code), message),
-            Error::Unreachable { .. } => "UNREACHABLE",
-            Error::ConnectionLost { .. } => "BROKEN",
-            Error::Timeout { .. } => return Self::new("NO_ANSWER", "the call timed out"),
-            Error::Incomplete { .. } | Error::PagesExpired { .. } => code_name(error.code()),
+        let error = Error::new("the node", ErrorKind::from_status(&status, Duration::ZERO));
+        let reason = match &error.kind {
+            ErrorKind::Api(detail) => return Self::new(detail.reason.name(), &*detail.message),
+            ErrorKind::Grpc(code, message) => return Self::new(code_name(*code), message),
+            ErrorKind::Unreachable(_) => "UNREACHABLE",
+            ErrorKind::ConnectionLost(_) => "BROKEN",
+            ErrorKind::Timeout(_) => return Self::new("NO_ANSWER", "the call timed out"),
+            ErrorKind::Incomplete(_) | ErrorKind::PagesExpired(_) => code_name(error.code()),
         };
         Self::new(reason, error.to_string())
     }
@@ -30,15 +30,15 @@ mod tests {
 
     #[test]
     fn error_without_reason_uses_grpc_code() {
-        let refused = ApiError::new(Reason::NoQuorum, "none").into_status();
-        assert_eq!(CallError::from(refused), CallError::new("NO_QUORUM", "none"));
+        let status = ApiError::new(Reason::NoQuorum, "none").into_status();
+        assert_eq!(CallError::from(status), CallError::new("NO_QUORUM", "none"));
         assert_eq!(
             CallError::from(Status::internal("oops")),
             CallError::new("INTERNAL", "oops")
         );
-        let broken = Status::from_error(Box::new(std::io::Error::other("reset by peer")));
-        let trouble = CallError::from(broken);
-        assert_eq!(trouble.reason, "BROKEN");
-        assert!(trouble.message.contains("reset by peer"), "{}", trouble.message);
+        let status = Status::from_error(Box::new(std::io::Error::other("reset by peer")));
+        let error = CallError::from(status);
+        assert_eq!(error.reason, "BROKEN");
+        assert!(error.message.contains("reset by peer"), "{}", error.message);
     }
 }

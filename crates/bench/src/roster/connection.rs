@@ -82,8 +82,8 @@ impl Connection for RosterConnection {
         Ok(self.registry.register(self.request(registration)).await?.into_inner())
     }
 
-    fn lease_id(registered: Self::Registered) -> Result<i64, CallError> {
-        match v1::Instance::decode(registered.instance) {
+    fn lease_id(response: Self::Registered) -> Result<i64, CallError> {
+        match v1::Instance::decode(response.instance) {
             Ok(instance) => Ok(instance.lease_id),
             Err(error) => Err(CallError::new("INTERNAL", error.to_string())),
         }
@@ -119,13 +119,13 @@ impl Connection for RosterConnection {
     }
 
     async fn grant(&mut self, ttl: Duration) -> Result<i64, CallError> {
-        let granted = self.leases.grant_lease(self.request(grant_request(ttl))).await?;
-        Ok(granted.into_inner().lease.unwrap_or_default().lease_id)
+        let response = self.leases.grant_lease(self.request(grant_request(ttl))).await?;
+        Ok(response.into_inner().lease.unwrap_or_default().lease_id)
     }
 
     async fn renew(&mut self, lease_id: i64) -> Result<Renewed, CallError> {
         let request = self.request(Self::renewal(0, std::iter::once(lease_id)));
-        Ok(renewed(self.leases.renew(request).await?.get_ref()))
+        Ok(count_outcomes(self.leases.renew(request).await?.get_ref()))
     }
 
     fn renewal(seq: i64, lease_ids: impl Iterator<Item = i64>) -> Self::Renewal {
@@ -135,7 +135,10 @@ impl Connection for RosterConnection {
 
     async fn keep_alive(&mut self, requests: mpsc::Receiver<Self::Renewal>) -> Result<Responses<Renewed>, CallError> {
         let responses = self.leases.keep_alive(ReceiverStream::new(requests)).await?;
-        Ok(responses.into_inner().map(|response| Ok(renewed(&response?))).boxed())
+        Ok(responses
+            .into_inner()
+            .map(|response| Ok(count_outcomes(&response?)))
+            .boxed())
     }
 
     async fn watch(&mut self, service: &str, count: usize) -> Result<Responses<WatchMessage<Vec<Bytes>>>, CallError> {
@@ -185,7 +188,7 @@ pub(super) fn count(results: &[v1::RenewResult], outcome: Outcome) -> usize {
     results.iter().filter(|result| result.outcome() == outcome).count()
 }
 
-fn renewed(response: &raw::RenewResponse) -> Renewed {
+fn count_outcomes(response: &raw::RenewResponse) -> Renewed {
     let count = |outcome| count(&response.results, outcome) as u64;
     Renewed {
         seq: response.seq,

@@ -52,11 +52,9 @@ impl Backend for Roster {
     async fn member(&self, endpoint: &Endpoint) -> Result<Member, Failure> {
         let options = Options {
             timeout: STATUS_TIMEOUT,
-            unavailable_timeout: Duration::ZERO,
-            unreachable_timeout: Duration::ZERO,
             ..self.client.options().clone()
         };
-        let status = Client::new(endpoint.clone().into(), options).node_status().await?;
+        let status = Client::for_node(endpoint.clone(), options).node_status().await?;
         Ok(Member {
             endpoint: endpoint.clone(),
             name: status.header.map(|header| header.node).unwrap_or_default(),
@@ -69,8 +67,8 @@ impl Backend for Roster {
     }
 
     async fn grant(&self, ttl: Duration) -> Result<i64, Failure> {
-        let granted = self.client.grant_lease(connection::grant_request(ttl)).await?;
-        Ok(granted.lease.unwrap_or_default().lease_id)
+        let response = self.client.grant_lease(connection::grant_request(ttl)).await?;
+        Ok(response.lease.unwrap_or_default().lease_id)
     }
 
     async fn renew(&self, lease_ids: &[i64]) -> Result<usize, Failure> {

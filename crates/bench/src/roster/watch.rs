@@ -33,7 +33,7 @@ pub(super) async fn open(
     selector: v1::Selector,
     count: usize,
 ) -> Result<Responses<WatchMessage<Vec<Bytes>>>, CallError> {
-    let (requests, queue) = mpsc::channel(count);
+    let (requests, rx) = mpsc::channel(count);
     for watch_id in (1..).take(count) {
         let watch = v1::WatchRequest {
             selector: Some(selector.clone()),
@@ -49,15 +49,15 @@ pub(super) async fn open(
         };
         requests.try_send(create).expect("the queue has room for all watches");
     }
-    let mut messages = client.watch_many(ReceiverStream::new(queue)).await?.into_inner();
-    let mut begun = 0;
-    while begun < count {
+    let mut messages = client.watch_many(ReceiverStream::new(rx)).await?.into_inner();
+    let mut open_count = 0;
+    while open_count < count {
         let Some(message) = messages.message().await? else {
-            return Err(CallError::new("ENDED", "the node ended the stream"));
+            return Err(CallError::new("ENDED", "the node closed the stream"));
         };
         match message.kind() {
-            Kind::Canceled => return Err(canceled(&message)),
-            Kind::Snapshot if message.changes.is_empty() => begun += 1,
+            Kind::Canceled => return Err(cancel_error(&message)),
+            Kind::Snapshot if message.changes.is_empty() => open_count += 1,
             Kind::Snapshot | Kind::Changes | Kind::Unspecified => {
                 return Err(CallError::new("FOREIGN", "another client writes to this run's service"));
             }
@@ -82,9 +82,9 @@ pub(super) async fn open_expiry(
         start: Some(Start::Now(true)),
         ..Default::default()
     };
-    let failed = |status| CallError::from(status).failure("watch");
-    let mut messages = client.watch(request).await.map_err(failed)?.into_inner();
-    let first = messages.message().await.map_err(failed)?;
+    let to_failure = |status| CallError::from(status).failure("watch");
+    let mut messages = client.watch(request).await.map_err(to_failure)?.into_inner();
+    let first = messages.message().await.map_err(to_failure)?;
     if first.is_none_or(|message| !message.changes.is_empty()) {
         return Err(Failure::Failed(
             "instances expired before their last renewal: increase --ttl".into(),
@@ -112,7 +112,7 @@ fn convert(message: raw::WatchResponse) -> WatchMessage<Vec<Bytes>> {
     let kind = match message.kind() {
         Kind::Changes => WatchKind::Changes,
         Kind::Snapshot => WatchKind::Snapshot,
-        Kind::Canceled => WatchKind::Canceled(canceled(&message)),
+        Kind::Canceled => WatchKind::Canceled(cancel_error(&message)),
         Kind::Progress | Kind::Unspecified => WatchKind::Progress,
     };
     WatchMessage {
@@ -140,13 +140,13 @@ pub(super) fn parse_mark(change: &[u8]) -> Option<Mark> {
 }
 
 /// Returns a length-delimited field of an encoded message, without decoding the fields after it.
-fn field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
+fn field(mut message: &[u8], field_number: u32) -> Option<&[u8]> {
     while !message.is_empty() {
         let (tag, wire_type) = decode_key(&mut message).ok()?;
         if wire_type == WireType::LengthDelimited {
             let length = decode_varint(&mut message).ok()?;
             let (field, rest) = message.split_at_checked(usize::try_from(length).ok()?)?;
-            if tag == wanted {
+            if tag == field_number {
                 return Some(field);
             }
             message = rest;
@@ -157,8 +157,8 @@ fn field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
     None
 }
 
-/// Returns the reason why a node has ended a watch.
-fn canceled(message: &raw::WatchResponse) -> CallError {
+/// Returns the reason why a node has canceled a watch.
+fn cancel_error(message: &raw::WatchResponse) -> CallError {
     let status = message.status.clone().unwrap_or_default();
     match ApiError::from_proto(&status) {
         Some(detail) => CallError::new(detail.reason.name(), detail.message),
@@ -217,7 +217,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(parse_mark(&removal.encode_to_vec()), None);
-        let whole = put(mark.text()).encode_to_vec();
-        assert!((0..20).all(|length| parse_mark(&whole[..length]).is_none()));
+        let bytes = put(mark.text()).encode_to_vec();
+        assert!((0..20).all(|length| parse_mark(&bytes[..length]).is_none()));
     }
 }

@@ -16,9 +16,9 @@ use crate::{
 /// One watch of the stream.
 #[derive(Debug)]
 struct Watcher {
-    seen: Deliveries,
-    /// Whether the node has ended the watch.
-    ended: bool,
+    deliveries: Deliveries,
+    /// Whether the node has canceled the watch.
+    is_canceled: bool,
 }
 
 /// An open stream with its watches.
@@ -32,17 +32,17 @@ pub(super) struct StreamWatchers<C: Connection> {
 pub(super) struct StreamResult {
     pub(super) tally: Tally,
     pub(super) faults: Faults,
-    /// The number of watches that were ended by their node.
-    pub(super) ended: u64,
+    /// The number of watches that were canceled by their node.
+    pub(super) canceled_watches: u64,
 }
 
 /// The state that a stream shares with the rest of the run.
 #[derive(Debug)]
 pub(super) struct StreamContext {
     pub(super) schedule: Arc<Schedule>,
-    pub(super) live: Arc<LiveCounters>,
-    pub(super) written: Arc<WriteCounts>,
-    pub(super) all_written: oneshot::Receiver<()>,
+    pub(super) counters: Arc<LiveCounters>,
+    pub(super) write_counts: Arc<WriteCounts>,
+    pub(super) writers_done: oneshot::Receiver<()>,
     /// The time from which the timestamps in marks are counted.
     pub(super) epoch: Instant,
     /// The maximum time to wait for the last changes after all writers are done.
@@ -58,12 +58,12 @@ impl<C: Connection> StreamWatchers<C> {
         mut connection: C,
         count: usize,
         service: &str,
-        nothing: &Deliveries,
+        deliveries: &Deliveries,
     ) -> Result<Self, CallError> {
         let messages = connection.watch(service, count).await?;
         let watcher = || Watcher {
-            seen: nothing.clone(),
-            ended: false,
+            deliveries: deliveries.clone(),
+            is_canceled: false,
         };
         Ok(Self {
             messages,
@@ -71,115 +71,113 @@ impl<C: Connection> StreamWatchers<C> {
         })
     }
 
-    /// Reads until every watcher has received all writes, or until the time for that is over.
-    pub(super) async fn run(mut self, mut around: StreamContext) -> StreamResult {
+    /// Reads until every watcher has received all writes, or until the timeout elapses.
+    pub(super) async fn run(mut self, mut context: StreamContext) -> StreamResult {
         let mut tally = Tally::new();
-        let mut give_up = None;
+        let mut drain = None;
         loop {
-            if let Some(written) = &give_up
-                && self.behind(written) == 0
+            if let Some(write_counts) = &drain
+                && self.missing_changes(write_counts) == 0
             {
                 break;
             }
-            let deadline = give_up.as_ref().map(|(_, deadline)| *deadline);
+            let deadline = drain.as_ref().map(|(_, deadline)| *deadline);
             let message = tokio::select! {
                 biased;
                 message = self.messages.try_next() => message,
-                written = &mut around.all_written, if give_up.is_none() => {
-                    // Receiving can't fail, because `around.written` keeps the sender alive.
-                    let _written = written;
-                    give_up = Some((around.written.counts(), tokio::time::Instant::now() + around.timeout));
+                _ = &mut context.writers_done, if drain.is_none() => {
+                    drain = Some((context.write_counts.counts(), tokio::time::Instant::now() + context.timeout));
                     continue;
                 }
                 () = sleep_until(deadline), if deadline.is_some() => break,
             };
             match message {
-                Ok(Some(message)) => self.take(&message, &around, &mut tally),
+                Ok(Some(message)) => self.on_message(&message, &context, &mut tally),
                 Ok(None) => {
-                    self.broken(&mut tally, CallError::new("ENDED", "the node ended the stream"));
+                    self.on_error(&mut tally, CallError::new("ENDED", "the node closed the stream"));
                     break;
                 }
                 Err(error) => {
-                    self.broken(&mut tally, error);
+                    self.on_error(&mut tally, error);
                     break;
                 }
             }
         }
-        self.total(tally, give_up.as_ref().map(|(written, _)| written.as_slice()))
+        self.into_result(tally, drain.as_ref().map(|(write_counts, _)| write_counts.as_slice()))
     }
 
-    fn take(&mut self, message: &WatchMessage<C::Changes>, around: &StreamContext, tally: &mut Tally) {
+    fn on_message(&mut self, message: &WatchMessage<C::Changes>, context: &StreamContext, tally: &mut Tally) {
         // Progress messages for the whole stream have id 0, which no watch uses.
-        let place = usize::try_from(message.watch_id - 1).ok();
-        let Some(watcher) = place.and_then(|place| self.watchers.get_mut(place)) else {
+        let index = usize::try_from(message.watch_id - 1).ok();
+        let Some(watcher) = index.and_then(|index| self.watchers.get_mut(index)) else {
             return;
         };
         match &message.kind {
             WatchKind::Canceled(error) => {
-                watcher.ended = true;
-                around.live.failed();
-                tally.failed(error.clone());
+                watcher.is_canceled = true;
+                context.counters.record_error();
+                tally.record_error(error.clone());
                 return;
             }
-            WatchKind::Snapshot => watcher.seen.snapshot(),
+            WatchKind::Snapshot => watcher.deliveries.snapshot(),
             WatchKind::Changes => {}
             WatchKind::Progress => return,
         }
         let now = Instant::now();
-        let now_us = micros(now - around.epoch);
-        let counts_from_us = micros(around.schedule.measured_from() - around.epoch);
-        let mut news = 0;
+        let now_us = micros(now - context.epoch);
+        let counts_from_us = micros(context.schedule.measured_from() - context.epoch);
+        let mut new_changes = 0;
         for mark in C::marks(&message.changes) {
             let Some(mark) = mark else {
-                tally.failed(CallError::new(
+                tally.record_error(CallError::new(
                     "FOREIGN",
                     "received a change that no writer of this run made",
                 ));
                 continue;
             };
-            if watcher.seen.put(mark) {
-                news += 1;
+            if watcher.deliveries.put(mark) {
+                new_changes += 1;
                 if mark.sent_us >= counts_from_us {
-                    tally.done(1, Duration::from_micros(now_us.saturating_sub(mark.sent_us)));
+                    tally.record(1, Duration::from_micros(now_us.saturating_sub(mark.sent_us)));
                 }
             }
         }
-        around.live.done(news);
+        context.counters.record(new_changes);
         if !message.more {
-            watcher.seen.end_step();
+            watcher.deliveries.end_step();
         }
     }
 
-    /// Marks all watches as ended after the stream has failed.
-    fn broken(&mut self, tally: &mut Tally, trouble: CallError) {
+    /// Marks all watches as canceled after the stream has failed.
+    fn on_error(&mut self, tally: &mut Tally, error: CallError) {
         for watcher in &mut self.watchers {
-            watcher.ended = true;
+            watcher.is_canceled = true;
         }
-        tally.failed(trouble);
+        tally.record_error(error);
     }
 
     /// Returns the number of changes that the remaining watchers have yet to receive.
-    fn behind(&self, (written, _): &(Vec<u64>, tokio::time::Instant)) -> u64 {
-        let on = self.watchers.iter().filter(|watcher| !watcher.ended);
-        on.map(|watcher| watcher.seen.missing(written)).sum()
+    fn missing_changes(&self, (write_counts, _): &(Vec<u64>, tokio::time::Instant)) -> u64 {
+        let active = self.watchers.iter().filter(|watcher| !watcher.is_canceled);
+        active.map(|watcher| watcher.deliveries.missing(write_counts)).sum()
     }
 
-    fn total(self, tally: Tally, written: Option<&[u64]>) -> StreamResult {
-        let mut watched = StreamResult {
+    fn into_result(self, tally: Tally, write_counts: Option<&[u64]>) -> StreamResult {
+        let mut result = StreamResult {
             tally,
             faults: Faults::default(),
-            ended: 0,
+            canceled_watches: 0,
         };
         for watcher in self.watchers {
-            watched.faults.add(watcher.seen.faults);
-            if watcher.ended {
-                // The node reported the end, so the missing changes don't count as lost.
-                watched.ended += 1;
-            } else if let Some(written) = written {
-                watched.faults.lost += watcher.seen.missing(written);
+            result.faults.add(watcher.deliveries.faults);
+            if watcher.is_canceled {
+                // The node canceled the watch, so the missing changes don't count as lost.
+                result.canceled_watches += 1;
+            } else if let Some(write_counts) = write_counts {
+                result.faults.lost += watcher.deliveries.missing(write_counts);
             }
         }
-        watched
+        result
     }
 }
 

@@ -14,24 +14,24 @@ pub(super) struct Writer<C: Connection> {
     pub(super) lease_id: i64,
     pub(super) number: usize,
     /// The number of records in the ring.
-    pub(super) ring: u64,
+    pub(super) ring_size: u64,
     /// The time from which the timestamps in marks are counted.
     pub(super) epoch: Instant,
     pub(super) pace: Pace,
     /// The number of acknowledged writes.
-    pub(super) written: u64,
+    pub(super) write_count: u64,
     /// The last write, if it failed. It is repeated unchanged until it is acknowledged, so that no number is skipped.
-    pub(super) unacknowledged: Option<C::Registration>,
+    pub(super) pending_request: Option<C::Registration>,
 }
 
 impl<C: Connection> Writer<C> {
     fn next_write(&self) -> C::Registration {
         let mark = Mark {
             writer: self.number,
-            number: self.written,
+            number: self.write_count,
             sent_us: micros(self.epoch.elapsed()),
         };
-        let id = format!("{}-{}", self.number, self.written % self.ring);
+        let id = format!("{}-{}", self.number, self.write_count % self.ring_size);
         self.connection
             .registration(&self.service, id, Some(mark.text()), Lease::Shared(self.lease_id))
     }
@@ -44,14 +44,14 @@ impl<C: Connection> Caller for Writer<C> {
     }
 
     async fn call(&mut self) -> Result<u64, CallError> {
-        let request = self.unacknowledged.take().unwrap_or_else(|| self.next_write());
+        let request = self.pending_request.take().unwrap_or_else(|| self.next_write());
         match self.connection.register(request.clone()).await {
             Ok(_) => {
-                self.written += 1;
+                self.write_count += 1;
                 Ok(1)
             }
             Err(error) => {
-                self.unacknowledged = Some(request);
+                self.pending_request = Some(request);
                 Err(error)
             }
         }

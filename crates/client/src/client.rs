@@ -1,0 +1,164 @@
+//! The [`Client`], its options, and the retry loop of unary calls.
+
+use std::{sync::Arc, time::Duration};
+
+use roster_api::transport::Connector;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, transport::Channel};
+
+use crate::{
+    Clock, Endpoint, Endpoints, Error, Moment,
+    nodes::Nodes,
+    retry::{Attempts, Backoff, CallKind, WRITE_RETRY_MAX},
+};
+
+/// The time that the client waits beyond an attempt's deadline. This is only a safeguard: tonic enforces the deadline.
+const GRACE_PERIOD: Duration = Duration::from_millis(50);
+
+/// The options of a client.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The timeout for a call, including all its attempts.
+    pub timeout: Duration,
+    /// The timeout while nodes report that they have no leader or no quorum. It is longer than an election, but
+    /// short enough to report a lasting outage soon.
+    pub unavailable_timeout: Duration,
+    /// The timeout while no connection to a node succeeds.
+    pub unreachable_timeout: Duration,
+    /// The timeout for opening one connection.
+    pub connect_timeout: Duration,
+    /// Whether to start at a random node instead of the first, to balance clients across the cluster.
+    pub spread: bool,
+    /// Opens the connections.
+    pub connector: Connector,
+    /// The clock for lease deadlines.
+    pub clock: Clock,
+    /// The seed for the backoff jitter; random if `None`. For tests that must be reproducible.
+    pub jitter_seed: Option<u64>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            timeout: Duration::from_secs(10),
+            unavailable_timeout: Duration::from_millis(4_500),
+            unreachable_timeout: Duration::from_secs(2),
+            connect_timeout: Duration::from_secs(1),
+            spread: true,
+            connector: Connector::default(),
+            clock: Clock::default(),
+            jitter_seed: None,
+        }
+    }
+}
+
+/// A response with information about the attempt that received it.
+pub(crate) struct TimedResponse<R> {
+    pub(crate) response: R,
+    /// The time just before the successful attempt was sent. A lease's TTL counts from this time.
+    pub(crate) sent_at: Moment,
+    /// True if an earlier attempt may have been applied. The response then describes that attempt and may be outdated.
+    pub(crate) is_retry: bool,
+}
+
+/// A client of one cluster. Clones are cheap, and share the connections and the current node.
+///
+/// Calls need a tokio runtime. Dropping a call's future cancels the call; the outcome of a write is then unknown.
+///
+/// Every write gets a `request_id` unless it has one, so retries are safe. If a write fails, [`Error::outcome`] says
+/// whether it may have been applied. `proto/roster/v1/roster.proto` lists the error reasons of each call.
+#[derive(Clone, Debug)]
+pub struct Client {
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) options: Options,
+}
+
+impl Client {
+    /// Creates a client, which connects on the first call.
+    #[must_use]
+    pub fn new(endpoints: Endpoints, options: Options) -> Self {
+        let nodes = Arc::new(Nodes::new(endpoints, options.spread));
+        Self { nodes, options }
+    }
+
+    /// Returns a client with the same connections and a different timeout.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        let mut client = self.clone();
+        client.options.timeout = timeout;
+        client
+    }
+
+    /// Creates a client that calls only one node, and fails immediately if that node is unavailable.
+    #[must_use]
+    pub fn for_node(endpoint: Endpoint, mut options: Options) -> Self {
+        options.unavailable_timeout = Duration::ZERO;
+        options.unreachable_timeout = Duration::ZERO;
+        Self::new(endpoint.into(), options)
+    }
+
+    /// Returns the endpoints of the cluster.
+    #[must_use]
+    pub fn endpoints(&self) -> &Endpoints {
+        &self.nodes.endpoints
+    }
+
+    /// Returns the client's options.
+    #[must_use]
+    pub fn options(&self) -> &Options {
+        &self.options
+    }
+
+    pub(crate) fn now(&self) -> Moment {
+        self.options.clock.now()
+    }
+
+    pub(crate) fn backoff(&self, max_delay: Duration) -> Backoff {
+        Backoff::new(self.nodes.count(), max_delay, self.options.jitter_seed)
+    }
+
+    /// Tries the nodes in turn until one responds or the deadline passes.
+    pub(crate) async fn call<Q: Clone, R, F: Future<Output = Result<Response<R>, Status>>>(
+        &self,
+        kind: CallKind,
+        message: Q,
+        send: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<TimedResponse<R>, Error> {
+        // Use the client's clock: the `request_id` expires in the cluster even while this machine is suspended.
+        let retry_deadline = self.now().after(WRITE_RETRY_MAX);
+        let mut attempts = Attempts::new(kind, &self.options, self.nodes.count(), Instant::now());
+        loop {
+            let node = self.nodes.current();
+            let timeout = attempts.next_timeout(Instant::now());
+            let sent_at = self.now();
+            let mut request = Request::new(message.clone());
+            request.set_timeout(timeout);
+            let result = match node.channel(&self.options) {
+                Ok(channel) => {
+                    node.await_response(timeout + GRACE_PERIOD, send(channel, request))
+                        .await
+                }
+                Err(error) => Err(error),
+            };
+            let error = match result {
+                Ok(response) => {
+                    return Ok(TimedResponse {
+                        response: response.into_inner(),
+                        sent_at,
+                        is_retry: attempts.may_be_applied,
+                    });
+                }
+                Err(error) => error,
+            };
+            tracing::debug!(%error, "attempt failed");
+            if error.is_retryable() {
+                self.nodes.fail_over(node);
+            }
+            let delay = attempts.on_failure(error.clone(), Instant::now())?;
+            tokio::time::sleep(delay).await;
+            if kind == CallKind::Write && retry_deadline.has_passed() {
+                return Err(attempts.final_error(error, Instant::now()));
+            }
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Random numbers from the standard library, because `rand` would add seven crates to an application's build.
+
+use std::hash::{BuildHasher as _, RandomState};
+
+/// Returns a random number. Each `RandomState` has a different 128-bit key, seeded by the operating system.
+pub(crate) fn random_u64() -> u64 {
+    RandomState::new().hash_one(0_u8)
+}
+
+/// Returns a random `request_id`, for writes that are sent without this client.
+#[must_use]
+pub fn request_id() -> String {
+    format!("{:016x}{:016x}", random_u64(), random_u64())
+}

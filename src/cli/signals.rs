@@ -1,0 +1,42 @@
+//! The Unix signals that long-running commands handle.
+
+use futures_util::future::select_all;
+use rustix::process::Signal;
+use tokio::signal::unix::{self, SignalKind};
+
+use super::failure::Failure;
+
+/// Receives a set of signals, which then no longer terminate this process.
+pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    /// Listens for the signals that stop a command.
+    pub(super) fn interrupts() -> Result<Self, Failure> {
+        Self::listen(&[Signal::INT, Signal::TERM, Signal::HUP])
+    }
+
+    pub(super) fn listen(signals: &[Signal]) -> Result<Self, Failure> {
+        let listen = |&signal: &Signal| match unix::signal(SignalKind::from_raw(signal.as_raw())) {
+            Ok(listener) => Ok((signal, listener)),
+            Err(error) => Err(Failure::Failed(format!("cannot listen for signals: {error}"))),
+        };
+        signals.iter().map(listen).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub(super) async fn next(&mut self) -> Signal {
+        let index = select_all(self.0.iter_mut().map(|(_, listener)| Box::pin(listener.recv())))
+            .await
+            .1;
+        self.0[index].0
+    }
+
+    /// Waits for the next signal that asks the process to exit.
+    pub(super) async fn next_terminating(&mut self) -> Signal {
+        loop {
+            let signal = self.next().await;
+            if ![Signal::USR1, Signal::USR2].contains(&signal) {
+                return signal;
+            }
+        }
+    }
+}
