@@ -40,7 +40,7 @@ pub struct TtlError;
 
 impl Ttl {
     /// The TTL of an instance's own lease if the owner doesn't choose one.
-    pub const DEFAULT: Self = Self(NonZeroU32::new(15_000).unwrap());
+    pub const DEFAULT: Self = Self(NonZeroU32::new(super::limits::TTL_DEFAULT_MS).unwrap());
 
     /// Creates a TTL from milliseconds.
     ///
