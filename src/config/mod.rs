@@ -4,8 +4,9 @@
 //! variable `ROSTER_UPPER_CASE` and the key `kebab-case` of the TOML file. [`Settings`] are the merged values, and
 //! [`Config`] is the checked result.
 
-use std::{collections::BTreeSet, fs, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
+use humantime::parse_duration;
 use serde::Deserialize;
 
 use crate::{
@@ -13,10 +14,10 @@ use crate::{
     raft::{KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, Timings},
 };
 
-/// The default address for clients.
 const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
-/// The default address for the other nodes.
 const PEER_ADDR_DEFAULT: &str = "127.0.0.1:7500";
+/// The minimum of `--snapshot-after-bytes` and `--log-kept-records`. Lower values would only keep the disk busy.
+const LOG_SETTING_MIN: u64 = 100;
 
 /// The settings as given by the user. Each of them may be missing.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
@@ -79,11 +80,26 @@ pub struct ConfigError {
     pub problem: String,
 }
 
-fn error(setting: &'static str, problem: impl Into<String>) -> ConfigError {
-    ConfigError {
-        setting,
-        problem: problem.into(),
+impl ConfigError {
+    pub(crate) fn new(setting: &'static str, problem: impl Into<String>) -> Self {
+        let problem = problem.into();
+        Self { setting, problem }
     }
+}
+
+fn invalid<T>(setting: &'static str, problem: impl Into<String>) -> Result<T, ConfigError> {
+    Err(ConfigError::new(setting, problem))
+}
+
+/// The addresses of the client port or the peer port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortConfig {
+    /// The option that sets `listen`, for error messages.
+    pub setting: &'static str,
+    /// The address to listen on, as `host:port`.
+    pub listen: String,
+    /// The address to advertise. Defaults to the bound address.
+    pub advertise: Option<String>,
 }
 
 /// A checked configuration.
@@ -93,15 +109,11 @@ pub struct Config {
     pub name: NodeName,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// The address to listen on for clients, as `host:port`.
-    pub client_addr: String,
-    /// The address to listen on for the other nodes, as `host:port`.
-    pub peer_addr: String,
-    /// The address that the node advertises to clients; `None` = the bound address.
-    pub client_advertise: Option<String>,
-    /// The address that the node advertises to the other nodes; `None` = the bound address.
-    pub peer_advertise: Option<String>,
-    /// The names and peer addresses of the initial nodes; empty = only this node.
+    /// The client port.
+    pub client: PortConfig,
+    /// The peer port.
+    pub peer: PortConfig,
+    /// The names and peer addresses of the initial nodes. An empty list means a single-node cluster.
     pub initial_cluster: Vec<(NodeName, String)>,
     /// Whether the node may listen on addresses other than loopback.
     pub insecure: bool,
@@ -119,29 +131,30 @@ impl Settings {
     /// # Errors
     /// The file can't be read or contains an unknown key. The error names the file, the line and the key.
     pub fn read(path: &std::path::Path) -> Result<Self, ConfigError> {
-        let text = fs::read_to_string(path).map_err(|e| error("config", format!("{}: {e}", path.display())))?;
-        toml::from_str(&text).map_err(|e| error("config", format!("{}: {e}", path.display())))
+        let to_error = |error: String| ConfigError::new("config", format!("{}: {error}", path.display()));
+        let text = fs::read_to_string(path).map_err(|error| to_error(error.to_string()))?;
+        toml::from_str(&text).map_err(|error| to_error(error.to_string()))
     }
 
-    /// Returns these settings, completed by those of `lower`.
+    /// Fills in the missing settings from `fallback`.
     #[must_use]
-    pub fn over(self, lower: Self) -> Self {
+    pub fn with_fallback(self, fallback: Self) -> Self {
         Self {
-            name: self.name.or(lower.name),
-            data_dir: self.data_dir.or(lower.data_dir),
-            client_addr: self.client_addr.or(lower.client_addr),
-            peer_addr: self.peer_addr.or(lower.peer_addr),
-            client_advertise_addr: self.client_advertise_addr.or(lower.client_advertise_addr),
-            peer_advertise_addr: self.peer_advertise_addr.or(lower.peer_advertise_addr),
-            initial_cluster: self.initial_cluster.or(lower.initial_cluster),
-            insecure: self.insecure.or(lower.insecure),
-            heartbeat: self.heartbeat.or(lower.heartbeat),
-            election_min: self.election_min.or(lower.election_min),
-            election_max: self.election_max.or(lower.election_max),
-            snapshot_after_bytes: self.snapshot_after_bytes.or(lower.snapshot_after_bytes),
-            log_kept_records: self.log_kept_records.or(lower.log_kept_records),
-            log: self.log.or(lower.log),
-            log_json: self.log_json.or(lower.log_json),
+            name: self.name.or(fallback.name),
+            data_dir: self.data_dir.or(fallback.data_dir),
+            client_addr: self.client_addr.or(fallback.client_addr),
+            peer_addr: self.peer_addr.or(fallback.peer_addr),
+            client_advertise_addr: self.client_advertise_addr.or(fallback.client_advertise_addr),
+            peer_advertise_addr: self.peer_advertise_addr.or(fallback.peer_advertise_addr),
+            initial_cluster: self.initial_cluster.or(fallback.initial_cluster),
+            insecure: self.insecure.or(fallback.insecure),
+            heartbeat: self.heartbeat.or(fallback.heartbeat),
+            election_min: self.election_min.or(fallback.election_min),
+            election_max: self.election_max.or(fallback.election_max),
+            snapshot_after_bytes: self.snapshot_after_bytes.or(fallback.snapshot_after_bytes),
+            log_kept_records: self.log_kept_records.or(fallback.log_kept_records),
+            log: self.log.or(fallback.log),
+            log_json: self.log_json.or(fallback.log_json),
         }
     }
 
@@ -149,104 +162,67 @@ impl Settings {
     ///
     /// # Errors
     /// Returns the first invalid setting.
-    #[allow(
-        clippy::too_many_lines,
-        reason = "each setting is checked once, in the order of the help text"
-    )]
-    pub fn check(self) -> Result<Config, ConfigError> {
-        let name = self
-            .name
-            .ok_or_else(|| error("name", "is required, for example --name n1"))?;
-        let name = NodeName::parse(&name).map_err(|e| error("name", format!("{name:?} {e}")))?;
-        let data_dir = self
-            .data_dir
-            .ok_or_else(|| error("data-dir", "is required, for example --data-dir /var/lib/roster"))?;
-        let client_addr = host_port(
-            "client-addr",
-            self.client_addr.as_deref().unwrap_or(CLIENT_ADDR_DEFAULT),
-        )?;
-        let peer_addr = host_port("peer-addr", self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT))?;
-        let advertise = |setting, given: Option<String>| match given {
-            Some(address) => advertised(setting, &address).map(Some),
-            None => Ok(None),
+    pub fn check(&self) -> Result<Config, ConfigError> {
+        let name = match &self.name {
+            Some(name) => parse_name("name", name)?,
+            None => return invalid("name", "is required, for example --name n1"),
         };
-        let client_advertise = advertise("client-advertise-addr", self.client_advertise_addr)?;
-        let peer_advertise = advertise("peer-advertise-addr", self.peer_advertise_addr)?;
-        if is_unspecified(&client_addr) && client_advertise.is_none() {
-            return Err(error(
-                "client-advertise-addr",
-                format!("is required with --client-addr {client_addr}"),
-            ));
-        }
-        if is_unspecified(&peer_addr) && peer_advertise.is_none() {
-            return Err(error(
-                "peer-advertise-addr",
-                format!("is required with --peer-addr {peer_addr}"),
-            ));
-        }
+        let Some(data_dir) = self.data_dir.clone() else {
+            return invalid("data-dir", "is required, for example --data-dir /var/lib/roster");
+        };
+        let client = PortConfig {
+            setting: "client-addr",
+            listen: self.client_addr.as_deref().unwrap_or(CLIENT_ADDR_DEFAULT).to_owned(),
+            advertise: self.client_advertise_addr.clone(),
+        };
+        let peer = PortConfig {
+            setting: "peer-addr",
+            listen: self.peer_addr.as_deref().unwrap_or(PEER_ADDR_DEFAULT).to_owned(),
+            advertise: self.peer_advertise_addr.clone(),
+        };
         let insecure = self.insecure.unwrap_or(false);
-        check_loopback("client-addr", &client_addr, insecure)?;
-        check_loopback("peer-addr", &peer_addr, insecure)?;
-        let initial_cluster = match &self.initial_cluster {
-            Some(list) => parse_initial_cluster(list)?,
-            None => Vec::new(),
+        client.check("client-advertise-addr", insecure)?;
+        peer.check("peer-advertise-addr", insecure)?;
+        let limit = |setting, value: Option<u64>, default| match value.unwrap_or(default) {
+            ..LOG_SETTING_MIN => invalid(setting, format!("must be at least {LOG_SETTING_MIN}")),
+            value => Ok(value),
         };
+        let initial_cluster = self.initial_cluster.as_deref().map(parse_initial_cluster);
         Ok(Config {
             name,
             data_dir,
-            client_addr,
-            peer_addr,
-            client_advertise,
-            peer_advertise,
-            initial_cluster,
+            client,
+            peer,
+            initial_cluster: initial_cluster.transpose()?.unwrap_or_default(),
             insecure,
-            timings: timings(self.heartbeat, self.election_min, self.election_max)?,
-            snapshot_after_bytes: at_least("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
-            log_kept_records: at_least("log-kept-records", self.log_kept_records, KEPT_BEHIND_SNAPSHOT)?,
+            timings: self.timings()?,
+            snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
+            log_kept_records: limit("log-kept-records", self.log_kept_records, KEPT_BEHIND_SNAPSHOT)?,
         })
     }
-}
 
-fn timings(
-    heartbeat: Option<String>,
-    election_min: Option<String>,
-    election_max: Option<String>,
-) -> Result<Timings, ConfigError> {
-    let duration = |setting, given: Option<String>, default| match given {
-        Some(text) => humantime::parse_duration(&text).map_err(|e| error(setting, format!("{text:?}: {e}"))),
-        None => Ok(default),
-    };
-    let default = Timings::default();
-    let timings = Timings {
-        heartbeat: duration("heartbeat", heartbeat, default.heartbeat)?,
-        election_min: duration("election-min", election_min, default.election_min)?,
-        election_max: duration("election-max", election_max, default.election_max)?,
-    };
-    if timings.heartbeat < Duration::from_millis(10) {
-        return Err(error("heartbeat", "must be 10ms or more"));
-    }
-    if timings.election_min < timings.heartbeat * 2 {
-        return Err(error(
-            "election-min",
-            "must be at least twice --heartbeat, or a single late heartbeat causes an election",
-        ));
-    }
-    if timings.election_max <= timings.election_min || timings.election_max > Duration::from_secs(60) {
-        return Err(error(
-            "election-max",
-            "must be greater than --election-min and at most 60s",
-        ));
-    }
-    Ok(timings)
-}
-
-/// The minimum of the settings for snapshots and for the log behind them. Lower values would only keep the disk busy.
-const LOG_SETTING_MIN: u64 = 100;
-
-fn at_least(setting: &'static str, given: Option<u64>, default: u64) -> Result<u64, ConfigError> {
-    match given {
-        Some(number) if number < LOG_SETTING_MIN => Err(error(setting, format!("must be {LOG_SETTING_MIN} or more"))),
-        given => Ok(given.unwrap_or(default)),
+    fn timings(&self) -> Result<Timings, ConfigError> {
+        let duration = |setting, text: &Option<String>, default| match text {
+            Some(text) => parse_duration(text).or_else(|error| invalid(setting, format!("{text:?}: {error}"))),
+            None => Ok(default),
+        };
+        let default = Timings::default();
+        let timings = Timings {
+            heartbeat: duration("heartbeat", &self.heartbeat, default.heartbeat)?,
+            election_min: duration("election-min", &self.election_min, default.election_min)?,
+            election_max: duration("election-max", &self.election_max, default.election_max)?,
+        };
+        if timings.heartbeat < Duration::from_millis(10) {
+            return invalid("heartbeat", "must be at least 10ms");
+        }
+        if timings.election_min / 2 < timings.heartbeat {
+            let problem = "must be at least twice --heartbeat, or a single late heartbeat causes an election";
+            return invalid("election-min", problem);
+        }
+        if timings.election_max <= timings.election_min || timings.election_max > Duration::from_secs(60) {
+            return invalid("election-max", "must be greater than --election-min and at most 60s");
+        }
+        Ok(timings)
     }
 }
 
@@ -257,115 +233,92 @@ impl Config {
     /// # Errors
     /// The list doesn't contain the node, or has another address for it.
     pub fn check_initial_cluster(&self) -> Result<(), ConfigError> {
-        if self.initial_cluster.is_empty() {
-            return Ok(());
-        }
-        let own = self.peer_advertise.as_ref().unwrap_or(&self.peer_addr);
-        check_own_entry(&self.initial_cluster, &self.name, own)
+        let (name, address) = (&self.name, self.peer.advertise.as_ref().unwrap_or(&self.peer.listen));
+        let problem = match self.initial_cluster.iter().find(|entry| entry.0 == *name) {
+            None if !self.initial_cluster.is_empty() => format!("does not list this node: add {name}={address}"),
+            Some((_, listed_address)) if listed_address != address && !address.ends_with(":0") => format!(
+                "lists {name} at {listed_address}, but this node's peer address is {address}: \
+                 another node may have this name, or --peer-advertise-addr {listed_address} is missing"
+            ),
+            _ => return Ok(()),
+        };
+        invalid("initial-cluster", problem)
     }
 }
 
-fn check_own_entry(list: &[(NodeName, String)], name: &NodeName, own: &str) -> Result<(), ConfigError> {
-    let Some((_, listed)) = list.iter().find(|(listed, _)| listed == name) else {
-        return Err(error(
-            "initial-cluster",
-            format!("does not list this node, {name}; add {name}={own}"),
-        ));
-    };
-    if listed != own && !own.ends_with(":0") {
-        let problem = format!(
-            "lists {name} at {listed}, but this node's peer address is {own}: \
-             another node may have this name, or --peer-advertise-addr {listed} is missing"
-        );
-        return Err(error("initial-cluster", problem));
+impl PortConfig {
+    fn check(&self, advertise_setting: &'static str, insecure: bool) -> Result<(), ConfigError> {
+        let (setting, listen) = (self.setting, &self.listen);
+        check_host_port(setting, listen)?;
+        if let Some(address) = &self.advertise {
+            check_advertised(advertise_setting, address)?;
+        } else if is_unspecified(listen) {
+            return invalid(advertise_setting, format!("is required with --{setting} {listen}"));
+        }
+        // Host names are checked when they have been resolved.
+        listen
+            .parse()
+            .map_or(Ok(()), |address| self.check_loopback(address, insecure))
     }
-    Ok(())
+
+    /// Rejects an address that isn't loopback, unless `insecure` is set.
+    pub(crate) fn check_loopback(&self, address: SocketAddr, insecure: bool) -> Result<(), ConfigError> {
+        if insecure || address.ip().to_canonical().is_loopback() {
+            return Ok(());
+        }
+        let problem = format!(
+            "{address} is not a loopback address, and this version has neither encryption nor authentication: \
+             anyone who can reach the port controls the registry. Use 127.0.0.1, or allow this with --insecure"
+        );
+        invalid(self.setting, problem)
+    }
+}
+
+fn parse_name(setting: &'static str, text: &str) -> Result<NodeName, ConfigError> {
+    NodeName::parse(text).or_else(|error| invalid(setting, format!("{text:?} {error}")))
 }
 
 fn parse_initial_cluster(text: &str) -> Result<Vec<(NodeName, String)>, ConfigError> {
     const SETTING: &str = "initial-cluster";
-    let mut list = Vec::new();
+    let mut nodes: Vec<(NodeName, String)> = Vec::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let (name, address) = entry
-            .split_once('=')
-            .ok_or_else(|| error(SETTING, format!("invalid entry {entry:?}: expected NAME=HOST:PORT")))?;
-        let name = NodeName::parse(name).map_err(|e| error(SETTING, format!("{name:?} {e}")))?;
-        list.push((name, advertised(SETTING, address)?));
-    }
-    if list.is_empty() {
-        return Err(error(SETTING, "lists no node"));
-    }
-    if list.len() > INITIAL_MEMBERS_MAX {
-        let problem = format!(
-            "lists {} nodes; a cluster starts with at most {INITIAL_MEMBERS_MAX}",
-            list.len()
-        );
-        return Err(error(SETTING, problem));
-    }
-    let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
-    for (name, address) in &list {
-        if !names.insert(name) {
-            return Err(error(
-                SETTING,
-                format!("lists {name} twice: each node needs a unique name"),
-            ));
+        let Some((name, address)) = entry.split_once('=') else {
+            return invalid(SETTING, format!("invalid entry {entry:?}: expected NAME=HOST:PORT"));
+        };
+        let name = parse_name(SETTING, name)?;
+        check_advertised(SETTING, address)?;
+        if nodes.iter().any(|(other, _)| *other == name) {
+            return invalid(SETTING, format!("lists {name} twice: names must be unique"));
         }
-        if !addresses.insert(address) {
-            return Err(error(
-                SETTING,
-                format!("lists {address} twice: each node needs a unique address"),
-            ));
+        if nodes.iter().any(|(_, other)| other == address) {
+            return invalid(SETTING, format!("lists {address} twice: addresses must be unique"));
         }
+        nodes.push((name, address.to_owned()));
     }
-    Ok(list)
+    if !(1..=INITIAL_MEMBERS_MAX).contains(&nodes.len()) {
+        let problem = format!("lists {} nodes: expected 1 to {INITIAL_MEMBERS_MAX}", nodes.len());
+        return invalid(SETTING, problem);
+    }
+    Ok(nodes)
 }
 
-/// Rejects an address that isn't loopback. Host names are checked later, when they are resolved and bound.
-fn check_loopback(setting: &'static str, address: &str, insecure: bool) -> Result<(), ConfigError> {
-    let open = address
-        .parse::<SocketAddr>()
-        .is_ok_and(|address| !address.ip().to_canonical().is_loopback());
-    if open && !insecure {
-        return Err(error(
-            setting,
-            format!(
-                "{address} is not a loopback address, and this version has neither encryption nor authentication: \
-                 anyone who can reach the port controls the registry. Use 127.0.0.1, or allow this with --insecure"
-            ),
-        ));
-    }
-    Ok(())
-}
-
-fn host_port(setting: &'static str, text: &str) -> Result<String, ConfigError> {
-    let valid = text
-        .rsplit_once(':')
-        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    if valid {
-        Ok(text.to_owned())
-    } else {
-        Err(error(setting, format!("invalid address {text:?}: expected HOST:PORT")))
+fn check_host_port(setting: &'static str, address: &str) -> Result<(), ConfigError> {
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
+        _ => invalid(setting, format!("invalid address {address:?}: expected HOST:PORT")),
     }
 }
 
-fn advertised(setting: &'static str, text: &str) -> Result<String, ConfigError> {
-    let text = host_port(setting, text)?;
-    if is_unspecified(&text) {
-        return Err(error(
-            setting,
-            format!("{text}: others can't connect to this address; use one that they can reach"),
-        ));
+fn check_advertised(setting: &'static str, address: &str) -> Result<(), ConfigError> {
+    if is_unspecified(address) || address.ends_with(":0") {
+        let problem = format!("can't advertise {address}: expected a specific host and port");
+        return invalid(setting, problem);
     }
-    if text.ends_with(":0") {
-        return Err(error(setting, format!("{text}: others can't connect to port 0")));
-    }
-    Ok(text)
+    check_host_port(setting, address)
 }
 
-fn is_unspecified(address: &str) -> bool {
-    address
-        .parse::<SocketAddr>()
-        .is_ok_and(|address| address.ip().is_unspecified())
+fn is_unspecified(text: &str) -> bool {
+    matches!(text.parse::<SocketAddr>(), Ok(address) if address.ip().is_unspecified())
 }
 
 #[cfg(test)]
@@ -384,7 +337,7 @@ mod tests {
     #[test]
     fn defaults_listen_on_loopback() {
         let config = settings("n1", "n1=127.0.0.1:7500").check().unwrap();
-        assert_eq!(config.client_addr, "127.0.0.1:7400");
+        assert_eq!(config.client.listen, "127.0.0.1:7400");
         assert_eq!(config.timings, Timings::default());
         assert!(!config.insecure);
     }
@@ -407,7 +360,7 @@ mod tests {
                 },
                 "--data-dir: is required",
             ),
-            (settings("n1", "n2=127.0.0.1:7500"), "does not list this node, n1"),
+            (settings("n1", "n2=127.0.0.1:7500"), "does not list this node: add n1="),
             (settings("n1", "n1=127.0.0.1:7501"), "another node may have this name"),
             (settings("n1", "n1=127.0.0.1:7500,n1=127.0.0.1:7501"), "lists n1 twice"),
             (
@@ -416,8 +369,8 @@ mod tests {
             ),
             (settings("n1", "n1"), "expected NAME=HOST:PORT"),
             (settings("n1", "n1=127.0.0.1"), "expected HOST:PORT"),
-            (settings("n1", "n1=0.0.0.0:7500"), "others can't connect"),
-            (settings("n1", ""), "lists no node"),
+            (settings("n1", "n1=0.0.0.0:7500"), "can't advertise"),
+            (settings("n1", ""), "lists 0 nodes"),
             (
                 Settings {
                     peer_addr: Some("0.0.0.0:7500".into()),
@@ -462,11 +415,8 @@ mod tests {
             ),
         ];
         for (settings, expected) in cases {
-            let checked = settings
-                .clone()
-                .check()
-                .and_then(|config| config.check_initial_cluster());
-            let error = checked.unwrap_err().to_string();
+            let result = settings.check().and_then(|config| config.check_initial_cluster());
+            let error = result.unwrap_err().to_string();
             assert!(error.contains(expected), "{settings:?}: {error}");
         }
     }
@@ -480,9 +430,16 @@ mod tests {
     }
 
     #[test]
+    fn huge_heartbeat_is_rejected() {
+        let mut settings = settings("n1", "n1=127.0.0.1:7500");
+        settings.heartbeat = Some(format!("{}s", u64::MAX));
+        assert_eq!(settings.check().unwrap_err().setting, "election-min");
+    }
+
+    #[test]
     fn flags_override_file() {
         let file: Settings = toml::from_str("name = 'file'\nheartbeat = '50ms'").unwrap();
-        let merged = settings("flag", "flag=127.0.0.1:7500").over(file);
+        let merged = settings("flag", "flag=127.0.0.1:7500").with_fallback(file);
         let config = merged.check().unwrap();
         assert_eq!(config.name.as_str(), "flag");
         assert_eq!(config.timings.heartbeat, Duration::from_millis(50));

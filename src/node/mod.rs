@@ -12,7 +12,6 @@
 
 mod barrier;
 mod batch;
-pub mod bootstrap;
 mod clock;
 mod error;
 mod format;

@@ -1,9 +1,7 @@
-//! Accepts the connections on the peer port, within limits.
+//! Accepts TCP connections within limits, for both the peer port and the client port.
 //!
-//! Other nodes open few connections and use them immediately, so the limit is low. A connection that doesn't send the
-//! HTTP/2 preface in time is closed. At the limit, a new connection evicts the oldest one without a preface. Pings
-//! detect connections that become silent later. If the process runs out of file descriptors, the accept loop pauses
-//! instead of spinning.
+//! A connection is *pending* until it has sent as many bytes as the HTTP/2 preface has, and is closed if that takes too
+//! long. If the process runs out of file descriptors, the accept loop backs off instead of spinning.
 
 use std::{
     collections::VecDeque,
@@ -14,7 +12,11 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt as _, Stream, future::BoxFuture, stream};
+use futures_util::{
+    FutureExt as _, Stream, StreamExt as _,
+    future::{self, BoxFuture, MaybeDone},
+    stream,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},
@@ -23,139 +25,129 @@ use tokio::{
 };
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-/// The maximum number of open connections. Each peer has one per `ConnectionClass`, and briefly more on reconnect.
-pub(super) const CONNECTIONS_MAX: usize = 128;
-/// The time within which a new connection must send the HTTP/2 preface. Nodes send it immediately.
-const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The length of the preface (RFC 9113, section 3.4).
+const PEER_OPTIONS: AcceptOptions = AcceptOptions {
+    // Each peer has one connection per `ConnectionClass`, and briefly more when it reconnects.
+    max_connections: 128,
+    preface_timeout: Duration::from_secs(5),
+    evict_pending: true,
+};
+/// The length of the HTTP/2 preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 /// The maximum time that a connection over the limit waits for an evicted connection to close.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The pause after an accept that failed for lack of file descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum interval between two log messages about failed accepts.
-const LOG_EVERY: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the accepted connections as a stream that never ends.
-pub(super) fn connections(listener: TcpListener) -> impl Stream<Item = io::Result<Accepted>> + Send {
-    let acceptor = Acceptor {
-        listener,
-        permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-        silent: VecDeque::new(),
-        logged: None,
-    };
-    stream::unfold(acceptor, |mut acceptor| async move {
-        let accepted = acceptor.next().await;
-        Some((Ok(accepted), acceptor))
-    })
+/// Returns the connections on the peer port as an infinite stream.
+pub(super) fn connections(listener: TcpListener) -> impl Stream<Item = io::Result<Connection>> + Send {
+    let accept = |mut acceptor: Acceptor| async move { Some((acceptor.accept().await.map(Ok), acceptor)) };
+    stream::unfold(Acceptor::new(listener, PEER_OPTIONS), accept).filter_map(future::ready)
 }
 
-struct Acceptor {
+#[derive(Clone, Copy)]
+pub(crate) struct AcceptOptions {
+    pub(crate) max_connections: usize,
+    pub(crate) preface_timeout: Duration,
+    /// Whether a connection over the limit replaces the oldest pending connection.
+    pub(crate) evict_pending: bool,
+}
+
+pub(crate) struct Acceptor {
     listener: TcpListener,
+    options: AcceptOptions,
     permits: Arc<Semaphore>,
-    /// Connections that may not have sent the preface yet, oldest first. Notifying one closes it.
-    silent: VecDeque<Weak<Notify>>,
-    logged: Option<Instant>,
+    /// The signals that evict the pending connections, oldest first.
+    evictions: VecDeque<Weak<Notify>>,
+    logged_at: Option<Instant>,
 }
 
 impl Acceptor {
-    async fn next(&mut self) -> Accepted {
-        loop {
-            let stream = match self.listener.accept().await {
-                Ok((stream, _)) => stream,
+    pub(crate) fn new(listener: TcpListener, options: AcceptOptions) -> Self {
+        Self {
+            listener,
+            options,
+            permits: Arc::new(Semaphore::new(options.max_connections)),
+            evictions: VecDeque::new(),
+            logged_at: None,
+        }
+    }
+
+    /// Accepts the next connection. If it exceeds the limit, closes it and returns `None`.
+    pub(crate) async fn accept(&mut self) -> Option<Connection> {
+        let stream = loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => break stream,
                 // The runtime is shutting down and will drop this task.
-                Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => std::future::pending().await,
+                Err(error) if tokio::runtime::is_rt_shutdown_err(&error) => future::pending().await,
                 Err(error) => {
-                    if self.logged.is_none_or(|at| at.elapsed() > LOG_EVERY) {
-                        self.logged = Some(Instant::now());
-                        tracing::warn!(%error, "could not accept a connection from another node");
+                    if self.logged_at.is_none_or(|time| time.elapsed() > LOG_INTERVAL) {
+                        self.logged_at = Some(Instant::now());
+                        tracing::warn!(%error, "could not accept a connection: check the limit of open files");
                     }
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                    continue;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
-            };
-            // Without a permit, the connection is closed. The node tries again later.
-            let Some(permit) = self.acquire_permit().await else {
-                continue;
-            };
-            // If the connection is already broken, reading from it returns the error.
-            let _gone = stream.set_nodelay(true);
-            return Accepted {
-                stream,
-                silent: Some(self.silent()),
-                _permit: permit,
-            };
-        }
-    }
-
-    /// Returns a permit for a connection. If there is none, closes the oldest connection that hasn't sent the preface.
-    async fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
-        let permits = Arc::clone(&self.permits);
-        if let Ok(permit) = Arc::clone(&permits).try_acquire_owned() {
-            return Some(permit);
-        }
-        let oldest = std::iter::from_fn(|| self.silent.pop_front()).find_map(|silent| silent.upgrade())?;
-        oldest.notify_one();
-        let freed = tokio::time::timeout(PERMIT_TIMEOUT, permits.acquire_owned()).await;
-        freed.ok().and_then(Result::ok)
-    }
-
-    fn silent(&mut self) -> Silent {
-        let leave = Arc::new(Notify::new());
-        if self.silent.len() >= CONNECTIONS_MAX {
-            self.silent.retain(|silent| silent.strong_count() > 0);
-        }
-        self.silent.push_back(Arc::downgrade(&leave));
-        let late = tokio::time::sleep(PREFACE_TIMEOUT);
-        let over = async move {
-            tokio::select! {
-                () = late => {}
-                () = leave.notified() => {}
             }
         };
-        Silent {
-            over: over.boxed(),
-            missing: PREFACE_BYTES,
+        let permit = self.acquire_permit().await?;
+        // If the connection is already broken, reading from it returns the error.
+        let _ = stream.set_nodelay(true);
+        let eviction = Arc::new(Notify::new());
+        if self.options.evict_pending {
+            self.evictions.retain(|eviction| eviction.strong_count() > 0);
+            self.evictions.push_back(Arc::downgrade(&eviction));
         }
+        let timeout = tokio::time::timeout(self.options.preface_timeout, async move { eviction.notified().await });
+        Some(Connection {
+            stream,
+            preface_timeout: Some(future::maybe_done(timeout.map(drop).boxed())),
+            preface_bytes: 0,
+            _permit: permit,
+        })
+    }
+
+    /// Returns a permit for a connection. If there is none, tries to evict the oldest pending connection.
+    async fn acquire_permit(&mut self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return Some(permit);
+        }
+        let oldest = std::iter::from_fn(|| self.evictions.pop_front()).find_map(|eviction| eviction.upgrade())?;
+        oldest.notify_one();
+        let permit = Arc::clone(&self.permits).acquire_owned();
+        tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()?.ok()
     }
 }
 
-/// A connection that hasn't sent the whole preface: a future that completes when it must be closed, and the number of
-/// missing bytes.
-struct Silent {
-    over: BoxFuture<'static, ()>,
-    missing: usize,
-}
-
-/// A connection on the peer port. It counts towards the limit until it is dropped.
-pub(super) struct Accepted {
+/// An accepted connection. It counts towards the limit until it is dropped.
+pub(crate) struct Connection {
     stream: TcpStream,
-    silent: Option<Silent>,
+    /// Completes when the pending connection times out or is evicted. `None` once the preface has arrived.
+    preface_timeout: Option<MaybeDone<BoxFuture<'static, ()>>>,
+    preface_bytes: usize,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsyncRead for Accepted {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        // This is checked before reading, so that a slow trickle of bytes can't postpone the timeout.
-        if let Some(silent) = &mut this.silent
-            && silent.over.poll_unpin(cx).is_ready()
-        {
+impl AsyncRead for Connection {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Some(timeout) = &mut self.preface_timeout else {
+            return Pin::new(&mut self.stream).poll_read(cx, buffer);
+        };
+        // Check the timeout before reading, so that a slow trickle of bytes can't postpone it.
+        if timeout.poll_unpin(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        let before = into.filled().len();
-        let read = Pin::new(&mut this.stream).poll_read(cx, into);
-        if let (Poll::Ready(Ok(())), Some(silent)) = (&read, &mut this.silent) {
-            silent.missing = silent.missing.saturating_sub(into.filled().len() - before);
-            if silent.missing == 0 {
-                this.silent = None;
-            }
+        let start = buffer.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        self.preface_bytes += buffer.filled().len() - start;
+        if self.preface_bytes >= PREFACE_BYTES {
+            self.preface_timeout = None;
         }
-        read
+        result
     }
 }
 
-impl AsyncWrite for Accepted {
+impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -163,9 +155,9 @@ impl AsyncWrite for Accepted {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, pieces)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -181,7 +173,7 @@ impl AsyncWrite for Accepted {
     }
 }
 
-impl Connected for Accepted {
+impl Connected for Connection {
     type ConnectInfo = TcpConnectInfo;
 
     fn connect_info(&self) -> TcpConnectInfo {
@@ -193,88 +185,88 @@ impl Connected for Accepted {
 mod tests {
     use std::pin::pin;
 
-    use futures_util::StreamExt as _;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
     const PREFACE: &[u8; PREFACE_BYTES] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-    async fn port() -> (std::net::SocketAddr, impl Stream<Item = io::Result<Accepted>>) {
+    async fn listen() -> (std::net::SocketAddr, impl Stream<Item = io::Result<Connection>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         (listener.local_addr().unwrap(), connections(listener))
     }
 
     #[tokio::test]
     async fn connection_beyond_limit_is_closed() {
-        let (address, accepted) = port().await;
-        let mut accepted = pin!(accepted);
-        let mut open = Vec::new();
-        for _ in 0..CONNECTIONS_MAX {
+        let (address, incoming) = listen().await;
+        let mut incoming = pin!(incoming);
+        let mut sockets = Vec::new();
+        for _ in 0..PEER_OPTIONS.max_connections {
             let mut client = TcpStream::connect(address).await.unwrap();
-            let mut node = accepted.next().await.unwrap().unwrap();
+            let mut node = incoming.next().await.unwrap().unwrap();
             client.write_all(PREFACE).await.unwrap();
             node.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
-            open.push((client, node));
+            sockets.push((client, node));
         }
-        let mut one_more = TcpStream::connect(address).await.unwrap();
+        let mut extra_client = TcpStream::connect(address).await.unwrap();
         let mut bytes = [0];
-        let closed = tokio::select! {
-            _ = accepted.next() => panic!("the connection limit is exceeded"),
-            closed = one_more.read(&mut bytes) => closed,
+        let result = tokio::select! {
+            _ = incoming.next() => panic!("the connection limit is exceeded"),
+            result = extra_client.read(&mut bytes) => result,
         };
-        assert!(matches!(closed, Ok(0) | Err(_)), "{closed:?}");
-        open.pop();
+        assert!(matches!(result, Ok(0) | Err(_)), "{result:?}");
+        sockets.pop();
         let _client = TcpStream::connect(address).await.unwrap();
-        assert!(accepted.next().await.unwrap().is_ok());
+        assert!(incoming.next().await.unwrap().is_ok());
     }
 
     #[tokio::test]
     async fn new_connection_replaces_oldest_silent_one() {
-        let (address, accepted) = port().await;
-        let mut accepted = pin!(accepted);
-        let mut open = Vec::new();
-        for _ in 0..CONNECTIONS_MAX {
+        let (address, incoming) = listen().await;
+        let mut incoming = pin!(incoming);
+        let mut sockets = Vec::new();
+        for _ in 0..PEER_OPTIONS.max_connections {
             let client = TcpStream::connect(address).await.unwrap();
-            let mut node = accepted.next().await.unwrap().unwrap();
+            let mut node = incoming.next().await.unwrap().unwrap();
             // The server also drops a connection when reading from it fails.
-            let reading = tokio::spawn(async move { node.read(&mut [0; 64]).await.map_err(|error| error.kind()) });
-            open.push((client, reading));
+            let reader = tokio::spawn(async move { node.read(&mut [0; 64]).await.map_err(|error| error.kind()) });
+            sockets.push((client, reader));
         }
-        let _one_more = TcpStream::connect(address).await.unwrap();
-        assert!(accepted.next().await.unwrap().is_ok());
-        let (_client, oldest) = open.swap_remove(0);
+        let _extra_client = TcpStream::connect(address).await.unwrap();
+        assert!(incoming.next().await.unwrap().is_ok());
+        let (_client, oldest) = sockets.swap_remove(0);
         assert_eq!(oldest.await.unwrap(), Err(io::ErrorKind::TimedOut));
-        assert!(open.iter().all(|(_, reading)| !reading.is_finished()));
+        assert!(sockets.iter().all(|(_, reader)| !reader.is_finished()));
     }
 
     #[tokio::test]
     async fn slow_preface_times_out() {
-        let (address, accepted) = port().await;
-        let mut accepted = pin!(accepted);
+        let (address, incoming) = listen().await;
+        let mut incoming = pin!(incoming);
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut slow = accepted.next().await.unwrap().unwrap();
+        let mut slow = incoming.next().await.unwrap().unwrap();
         client.write_all(&PREFACE[..1]).await.unwrap();
         let mut bytes = [0; 64];
         assert_eq!(slow.read(&mut bytes).await.unwrap(), 1);
         tokio::time::pause();
         client.write_all(&PREFACE[1..2]).await.unwrap();
-        tokio::time::advance(PREFACE_TIMEOUT * 2).await;
+        tokio::time::advance(PEER_OPTIONS.preface_timeout * 2).await;
         let error = slow.read(&mut bytes).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        slow.read(&mut bytes).await.expect_err("the timeout is permanent");
     }
 
     #[tokio::test]
     async fn silence_after_preface_is_allowed() {
-        let (address, accepted) = port().await;
-        let mut accepted = pin!(accepted);
+        let (address, incoming) = listen().await;
+        let mut incoming = pin!(incoming);
         let mut client = TcpStream::connect(address).await.unwrap();
-        let mut node = accepted.next().await.unwrap().unwrap();
+        let mut node = incoming.next().await.unwrap().unwrap();
         client.write_all(PREFACE).await.unwrap();
         let mut bytes = [0; PREFACE_BYTES];
         node.read_exact(&mut bytes).await.unwrap();
         tokio::time::pause();
-        tokio::time::advance(PREFACE_TIMEOUT * 2).await;
+        tokio::time::advance(PEER_OPTIONS.preface_timeout * 2).await;
         assert!(node.read(&mut bytes).now_or_never().is_none());
     }
 }

@@ -1,19 +1,20 @@
 //! Connections to other nodes: one cached channel per node and [`ConnectionClass`], which connects on first use.
 
 use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    collections::{BTreeMap, btree_map::Entry},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use roster_api::transport::Connector;
 use tokio::runtime::Handle;
 use tonic::{
-    Request,
+    Request, Response, Status,
     transport::{Channel, Endpoint},
 };
 
-use super::{ForwardConnection, Forwarded, PEER_MESSAGE_MAX_BYTES, PeerError, metadata};
+use super::{Forwarded, PEER_MESSAGE_MAX_BYTES, PeerError, forward::ForwardConnection, metadata};
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName, Term},
     wire::internal::{
@@ -22,17 +23,15 @@ use crate::{
     },
 };
 
-/// The timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The interval at which a connection is checked with a ping, even if it is idle.
-const PING_EVERY: Duration = Duration::from_millis(500);
-/// The timeout for the response to a ping.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for `Hello` and `Bootstrap` calls.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of bytes that may be in transit on a stream. It is enough for an append of maximum size.
+/// The HTTP/2 flow-control window of a stream. It is enough for an append of maximum size.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The number of bytes that may be in transit on a connection.
+/// The HTTP/2 flow-control window of a connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// The purpose of a connection. Each class has its own connection, so that bulk data can't delay urgent messages.
@@ -59,17 +58,12 @@ pub struct PeersConfig {
     pub connector: Connector,
 }
 
-#[derive(Debug)]
-struct Dialled {
-    address: String,
-    client: PeerClient<Channel>,
-}
-
+/// The address of another node, and the connections to that address.
 #[derive(Debug, Default)]
-struct Connections {
-    addresses: BTreeMap<NodeId, String>,
-    clients: BTreeMap<(NodeId, ConnectionClass), Dialled>,
-    forwards: BTreeMap<NodeId, ForwardConnection>,
+struct Peer {
+    address: String,
+    clients: BTreeMap<ConnectionClass, PeerClient<Channel>>,
+    forward_connection: Option<ForwardConnection>,
 }
 
 /// The other nodes of the cluster, and this node's connections to them.
@@ -77,7 +71,7 @@ struct Connections {
 pub struct Peers {
     config: PeersConfig,
     identity: OnceLock<(ClusterId, NodeId)>,
-    connections: Mutex<Connections>,
+    peers: Mutex<BTreeMap<NodeId, Peer>>,
 }
 
 impl Peers {
@@ -87,7 +81,7 @@ impl Peers {
         Arc::new(Self {
             config,
             identity: OnceLock::new(),
-            connections: Mutex::default(),
+            peers: Mutex::default(),
         })
     }
 
@@ -99,29 +93,22 @@ impl Peers {
 
     /// Sets the current members. Closes the connections to nodes that have left or have another address.
     pub fn set_members(&self, members: &[Member]) {
-        let addresses: BTreeMap<_, _> = members
-            .iter()
-            .map(|member| (member.node_id, member.peer_address.clone()))
-            .collect();
-        let mut connections = self.lock();
-        let moved = |node_id: &NodeId, old: &BTreeMap<NodeId, String>| old.get(node_id) != addresses.get(node_id);
-        let Connections {
-            addresses: old,
-            clients,
-            forwards,
-        } = &mut *connections;
-        clients.retain(|(node_id, _), dialled| addresses.get(node_id) == Some(&dialled.address));
-        forwards.retain(|node_id, _| !moved(node_id, old));
-        *old = addresses;
+        let is_member = |node_id| members.iter().any(|member| member.node_id == node_id);
+        self.peers.lock().retain(|node_id, _| is_member(*node_id));
+        for member in members {
+            self.set_address(member.node_id, &member.peer_address);
+        }
     }
 
-    /// Sets the address of one node. This is for addresses that [`Peers::set_members`] hasn't received yet,
-    /// for example because the configuration of the cluster isn't known.
+    /// Sets the address of one node, and closes the connections to its previous address.
     pub fn set_address(&self, node_id: NodeId, address: &str) {
-        let mut connections = self.lock();
-        if connections.addresses.get(&node_id).is_none_or(|known| known != address) {
-            connections.addresses.insert(node_id, address.to_owned());
-            connections.forwards.remove(&node_id);
+        let mut peers = self.peers.lock();
+        let peer = peers.entry(node_id).or_default();
+        if peer.address != address {
+            *peer = Peer {
+                address: address.to_owned(),
+                ..Peer::default()
+            };
         }
     }
 
@@ -131,24 +118,7 @@ impl Peers {
     /// # Errors
     /// [`PeerError::NotSent`] if the node isn't a known member, or its address is invalid.
     pub fn client(&self, to: NodeId, class: ConnectionClass) -> Result<PeerClient<Channel>, PeerError> {
-        let mut connections = self.lock();
-        let Some(address) = connections.addresses.get(&to).cloned() else {
-            return Err(PeerError::NotSent(format!("node {to} is not a member of this cluster")));
-        };
-        if let Some(dialled) = connections
-            .clients
-            .get(&(to, class))
-            .filter(|dialled| dialled.address == address)
-        {
-            return Ok(dialled.client.clone());
-        }
-        let client = self.dial(&address)?;
-        let dialled = Dialled {
-            address,
-            client: client.clone(),
-        };
-        connections.clients.insert((to, class), dialled);
-        Ok(client)
+        self.with_peer(to, |peer| self.cached_client(peer, class))
     }
 
     /// Creates a request with the metadata that every call needs.
@@ -173,10 +143,20 @@ impl Peers {
         request: forward_request::Request,
         timeout: Duration,
     ) -> impl Future<Output = Result<Forwarded, PeerError>> + Send + use<> {
-        let asked = self
-            .forward_connection(to)
-            .map(|connection| connection.request(term, request, timeout));
-        async move { asked?.await }
+        let connection = self.with_peer(to, |peer| {
+            let connection = match &peer.forward_connection {
+                Some(connection) => connection,
+                None => {
+                    let client = self.cached_client(peer, ConnectionClass::Forward)?;
+                    let metadata = self.request(to, ())?.into_parts().0;
+                    let connection = ForwardConnection::new(client, metadata, &self.config.runtime);
+                    peer.forward_connection.insert(connection)
+                }
+            };
+            Ok(connection.clone())
+        });
+        let response = connection.and_then(|connection| connection.request(term, request, timeout));
+        async move { response?.await }
     }
 
     /// Requests a page of a list from the node that has pinned the list's revision.
@@ -190,10 +170,7 @@ impl Peers {
         timeout: Duration,
     ) -> Result<ForwardPageResponse, PeerError> {
         let mut client = self.client(to, ConnectionClass::Forward)?;
-        let request = self.request(to, request)?;
-        let answer = tokio::time::timeout(timeout, client.forward_page(request)).await;
-        let answer = answer.map_err(|_elapsed| PeerError::TimedOut)?;
-        answer.map(tonic::Response::into_inner).map_err(PeerError::from_status)
+        call(timeout, client.forward_page(self.request(to, request)?)).await
     }
 
     /// Requests the identity of the node at an address.
@@ -201,13 +178,8 @@ impl Peers {
     /// # Errors
     /// See [`PeerError`]. It is safe to repeat the call.
     pub async fn hello(&self, address: &str) -> Result<HelloResponse, PeerError> {
-        let request = HelloRequest {
-            name: self.config.name.to_string(),
-        };
-        let mut client = self.dial(address)?;
-        let answer = tokio::time::timeout(HELLO_TIMEOUT, client.hello(request)).await;
-        let answer = answer.map_err(|_elapsed| PeerError::TimedOut)?;
-        answer.map(tonic::Response::into_inner).map_err(PeerError::from_status)
+        let name = self.config.name.to_string();
+        call(HELLO_TIMEOUT, self.dial(address)?.hello(HelloRequest { name })).await
     }
 
     /// Tells a member that this node is running. If that member is the leader, it immediately resumes replication
@@ -216,40 +188,44 @@ impl Peers {
     /// # Errors
     /// See [`PeerError`]. It is safe to repeat the call.
     pub async fn greet(&self, to: NodeId) -> Result<(), PeerError> {
-        let greeting = HelloRequest {
-            name: self.config.name.to_string(),
-        };
+        let name = self.config.name.to_string();
         let mut client = self.client(to, ConnectionClass::Control)?;
-        let greeting = self.request(to, greeting)?;
-        let answer = tokio::time::timeout(HELLO_TIMEOUT, client.hello(greeting)).await;
-        let answer = answer.map_err(|_elapsed| PeerError::TimedOut)?;
-        answer.map(drop).map_err(PeerError::from_status)
+        call(HELLO_TIMEOUT, client.hello(self.request(to, HelloRequest { name })?)).await?;
+        Ok(())
     }
 
-    /// Tells the node at an address which cluster it belongs to from now on. This is part of the bootstrap.
+    /// Calls [`Peers::greet`] for all other members concurrently. Ignores members that are unreachable.
+    pub async fn greet_all(&self, members: &[Member]) {
+        let others = members.iter().filter(|member| member.name != self.config.name);
+        let calls = others.map(async |member| {
+            self.set_address(member.node_id, &member.peer_address);
+            if let Err(error) = self.greet(member.node_id).await {
+                tracing::debug!(member = %member.name, %error, "could not notify a member of this node's restart");
+            }
+        });
+        futures_util::future::join_all(calls).await;
+    }
+
+    /// Sends the id and the members of a new cluster to the node at an address.
     ///
     /// # Errors
     /// See [`PeerError`]. It is safe to repeat the call.
     pub async fn bootstrap(&self, address: &str, request: BootstrapRequest) -> Result<BootstrapResponse, PeerError> {
-        let mut client = self.dial(address)?;
-        let answer = tokio::time::timeout(HELLO_TIMEOUT, client.bootstrap(request)).await;
-        let answer = answer.map_err(|_elapsed| PeerError::TimedOut)?;
-        answer.map(tonic::Response::into_inner).map_err(PeerError::from_status)
+        call(HELLO_TIMEOUT, self.dial(address)?.bootstrap(request)).await
     }
 
-    /// Returns the forward stream to a node. It opens with its first request.
-    fn forward_connection(&self, to: NodeId) -> Result<ForwardConnection, PeerError> {
-        if let Some(connection) = self.lock().forwards.get(&to) {
-            return Ok(connection.clone());
+    fn with_peer<T>(&self, to: NodeId, f: impl FnOnce(&mut Peer) -> Result<T, PeerError>) -> Result<T, PeerError> {
+        match self.peers.lock().get_mut(&to) {
+            Some(peer) => f(peer),
+            None => Err(PeerError::NotSent(format!("node {to} is not a member of this cluster"))),
         }
-        let client = self.client(to, ConnectionClass::Forward)?;
-        let metadata = self.request(to, ())?.into_parts().0;
-        let mut connections = self.lock();
-        let connection = connections
-            .forwards
-            .entry(to)
-            .or_insert_with(|| ForwardConnection::new(client, metadata, &self.config.runtime));
-        Ok(connection.clone())
+    }
+
+    fn cached_client(&self, peer: &mut Peer, class: ConnectionClass) -> Result<PeerClient<Channel>, PeerError> {
+        match peer.clients.entry(class) {
+            Entry::Occupied(entry) => Ok(entry.get().clone()),
+            Entry::Vacant(entry) => Ok(entry.insert(self.dial(&peer.address)?).clone()),
+        }
     }
 
     fn dial(&self, address: &str) -> Result<PeerClient<Channel>, PeerError> {
@@ -258,19 +234,23 @@ impl Peers {
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(PING_EVERY)
+            .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let _driven_there = self.config.runtime.enter();
+        let _guard = self.config.runtime.enter();
         let client = PeerClient::new(self.config.connector.channel(&endpoint));
         Ok(client
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
             .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES))
     }
+}
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Connections> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+/// Runs a unary call with a timeout.
+async fn call<T>(timeout: Duration, rpc: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, PeerError> {
+    match tokio::time::timeout(timeout, rpc).await {
+        Ok(result) => result.map(Response::into_inner).map_err(PeerError::from_status),
+        Err(_) => Err(PeerError::TimedOut),
     }
 }

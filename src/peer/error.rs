@@ -16,7 +16,7 @@ pub enum PeerError {
     #[error("connection broke before the response arrived")]
     Broken,
     /// The request was sent, but the response didn't arrive in time. Its outcome is unknown.
-    #[error("no response in time")]
+    #[error("timed out waiting for the response")]
     TimedOut,
     /// The other node returned an error.
     #[error("the other node returned an error: {0}")]

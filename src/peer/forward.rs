@@ -11,13 +11,15 @@
 
 use std::{
     collections::BTreeMap,
+    pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
+use futures_util::{Stream, StreamExt as _};
 use tokio::{
     runtime::Handle,
     sync::{mpsc, oneshot},
@@ -34,7 +36,7 @@ use crate::{
 };
 
 /// The maximum number of requests that wait to be sent to one node.
-const WAITING_MAX: usize = 4_096;
+const QUEUE_CAPACITY: usize = 4_096;
 /// The maximum number of requests that have been sent to one node and have no response yet.
 pub(super) const IN_FLIGHT_MAX: usize = 8_192;
 /// The maximum number of requests that have been handed to the stream, but not to the transport yet.
@@ -43,13 +45,6 @@ const OUTBOUND_MAX: usize = 64;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// After the stream fails to open, requests fail immediately for this long.
 const REOPEN_DELAY: Duration = Duration::from_millis(20);
-
-/// The request hasn't been sent, and its caller is waiting.
-const WAITING: u8 = 0;
-/// The request was handed to a stream.
-const SENT: u8 = 1;
-/// The caller gave up before the request was sent.
-const WITHDRAWN: u8 = 2;
 
 /// A node's response to a forwarded request.
 #[derive(Clone, Debug, PartialEq)]
@@ -66,27 +61,15 @@ type ForwardResult = Result<Forwarded, PeerError>;
 struct Job {
     term: Term,
     request: forward_request::Request,
-    state: Arc<AtomicU8>,
-    answer: oneshot::Sender<ForwardResult>,
-}
-
-impl Job {
-    /// Marks the request as sent. Returns false if its caller has given up.
-    fn claim(&self) -> bool {
-        self.state
-            .compare_exchange(WAITING, SENT, Ordering::AcqRel, Ordering::Acquire)
-            .is_ok()
-    }
-
-    fn fail(self, error: PeerError) {
-        // The caller may have given up.
-        let _left = self.answer.send(Err(error));
-    }
+    /// Set by the task before it sends the request, or by the caller when it times out. The request is only sent if the
+    /// task sets the flag first.
+    is_claimed: Arc<AtomicBool>,
+    response_tx: oneshot::Sender<ForwardResult>,
 }
 
 /// A forward stream to one node. Clones share the stream, which closes when the last one is dropped.
 #[derive(Clone, Debug)]
-pub struct ForwardConnection {
+pub(super) struct ForwardConnection {
     jobs: mpsc::Sender<Job>,
     _task: Arc<AbortOnDropHandle<()>>,
 }
@@ -94,93 +77,64 @@ pub struct ForwardConnection {
 impl ForwardConnection {
     /// Creates a connection that opens its stream for the first request. `metadata` is sent when the stream opens.
     pub(super) fn new(client: PeerClient<Channel>, metadata: MetadataMap, runtime: &Handle) -> Self {
-        let (jobs, waiting) = mpsc::channel(WAITING_MAX);
-        let task = runtime.spawn(run(client, metadata, waiting));
+        let (jobs, jobs_rx) = mpsc::channel(QUEUE_CAPACITY);
+        let task = runtime.spawn(run(client, metadata, jobs_rx));
         Self {
             jobs,
             _task: Arc::new(AbortOnDropHandle::new(task)),
         }
     }
 
-    /// Sends a request and waits for its response. The request enters the queue during this call, not when the future
-    /// is first polled.
-    pub fn request(
+    /// Queues a request, and returns a future for its response.
+    pub(super) fn request(
         &self,
         term: Term,
         request: forward_request::Request,
         timeout: Duration,
-    ) -> impl Future<Output = ForwardResult> + Send + use<> {
-        let (answer, answered) = oneshot::channel();
-        let state = Arc::new(AtomicU8::new(WAITING));
+    ) -> Result<impl Future<Output = ForwardResult> + Send + use<>, PeerError> {
+        let (response_tx, response_rx) = oneshot::channel();
+        let is_claimed = Arc::new(AtomicBool::new(false));
         let job = Job {
             term,
             request,
-            state: Arc::clone(&state),
-            answer,
+            is_claimed: Arc::clone(&is_claimed),
+            response_tx,
         };
-        let queued = self.jobs.try_send(job).map_err(|error| match error {
+        self.jobs.try_send(job).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => PeerError::Full,
             mpsc::error::TrySendError::Closed(_) => PeerError::NotSent("the connection is closed".to_owned()),
-        });
-        async move {
-            queued?;
-            match tokio::time::timeout(timeout, answered).await {
-                Ok(Ok(answer)) => answer,
-                // The last handle to the connection was dropped, which aborts the task. The request may have been
-                // sent before.
-                Ok(Err(_task_ended)) => Err(give_up(&state, || PeerError::Broken)),
-                Err(_elapsed) => Err(give_up(&state, || PeerError::TimedOut)),
+        })?;
+        Ok(async move {
+            match tokio::time::timeout(timeout, response_rx).await {
+                Ok(Ok(result)) => result,
+                _ if !is_claimed.swap(true, Ordering::AcqRel) => Err(PeerError::NotSent("not connected".to_owned())),
+                // The task drops the senders of all requests in flight when the stream breaks.
+                Ok(Err(_)) => Err(PeerError::Broken),
+                Err(_) => Err(PeerError::TimedOut),
             }
-        }
+        })
     }
 }
 
-/// Returns the error for a caller that gives up. A request that hasn't been sent is withdrawn and is never sent.
-fn give_up(state: &AtomicU8, if_sent: impl FnOnce() -> PeerError) -> PeerError {
-    match state.compare_exchange(WAITING, WITHDRAWN, Ordering::AcqRel, Ordering::Acquire) {
-        Ok(_) => PeerError::NotSent("no connection in time".to_owned()),
-        Err(_) => if_sent(),
-    }
-}
-
-async fn run(client: PeerClient<Channel>, metadata: MetadataMap, mut jobs: mpsc::Receiver<Job>) {
-    let mut head = None;
-    let mut seq = 0;
-    let mut failed: Option<(Instant, PeerError)> = None;
-    loop {
-        let job = match head.take() {
-            Some(job) => job,
-            None => match jobs.recv().await {
-                Some(job) => job,
-                None => return,
-            },
-        };
-        if let Some((at, error)) = &failed
-            && at.elapsed() < REOPEN_DELAY
-        {
-            job.fail(error.clone());
-            continue;
-        }
+async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Receiver<Job>) {
+    let mut jobs = ReceiverStream::new(jobs).peekable();
+    while Pin::new(&mut jobs).peek().await.is_some() {
         match open(client.clone(), &metadata).await {
-            Ok((outbound, inbound)) => {
-                failed = None;
-                head = serve(job, &mut jobs, &mut seq, outbound, inbound).await;
-            }
+            Ok((outbound, inbound)) => serve(&mut jobs, outbound, inbound).await,
             Err(error) => {
-                job.fail(error.clone());
-                while let Ok(job) = jobs.try_recv() {
-                    job.fail(error.clone());
+                let reopen_at = Instant::now() + REOPEN_DELAY;
+                while let Ok(Some(job)) = tokio::time::timeout_at(reopen_at, jobs.next()).await {
+                    let _ = job.response_tx.send(Err(error.clone()));
                 }
-                failed = Some((Instant::now(), error));
             }
         }
     }
 }
 
-type Opened = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
+type ForwardStream = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
 
 /// Opens a stream. Requests are sent only after the other node has accepted it, so none has been sent if this fails.
-async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result<Opened, PeerError> {
+async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result<ForwardStream, PeerError> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MAX);
     let request = Request::from_parts(metadata.clone(), Extensions::default(), ReceiverStream::new(requests));
     match tokio::time::timeout(OPEN_TIMEOUT, client.forward(request)).await {
@@ -190,51 +144,38 @@ async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result
     }
 }
 
-/// Uses a stream until it breaks. If the next request was taken from the queue but not sent, returns it.
+/// Sends requests and delivers their responses until the stream breaks.
 async fn serve(
-    first: Job,
-    jobs: &mut mpsc::Receiver<Job>,
-    seq: &mut u64,
+    jobs: &mut (impl Stream<Item = Job> + Unpin),
     outbound: mpsc::Sender<ForwardRequest>,
     mut inbound: Streaming<ForwardResponse>,
-) -> Option<Job> {
-    let mut head = Some(first);
+) {
     let mut pending: BTreeMap<u64, oneshot::Sender<ForwardResult>> = BTreeMap::new();
+    let mut seq = 0;
     loop {
         if pending.len() >= IN_FLIGHT_MAX {
-            pending.retain(|_, answer| !answer.is_closed());
+            pending.retain(|_, response_tx| !response_tx.is_closed());
         }
-        let has_capacity = pending.len() < IN_FLIGHT_MAX;
+        // A job leaves the queue only when the stream can take it, so a broken stream loses no unsent request.
+        let next_job = async { Some((outbound.reserve().await.ok()?, jobs.next().await?)) };
         tokio::select! {
-            answered = inbound.message() => match answered {
-                Ok(Some(ForwardResponse { seq, response, clock_ns })) => {
-                    if let Some(answer) = pending.remove(&seq) {
-                        let clock = Duration::from_nanos(clock_ns);
-                        let forwarded = response.map(|response| Forwarded { response, clock });
-                        // The outcome is unknown if this version doesn't know the kind of response.
-                        let _left = answer.send(forwarded.ok_or(PeerError::Broken));
-                    }
-                }
-                Ok(None) | Err(_) => break,
-            },
-            slot = outbound.reserve(), if head.is_some() && has_capacity => {
-                let Ok(slot) = slot else { break };
-                if let Some(job) = head.take().filter(Job::claim) {
-                    *seq += 1;
-                    let Job { term, request, answer, .. } = job;
-                    pending.insert(*seq, answer);
-                    slot.send(ForwardRequest { seq: *seq, term: term.0, request: Some(request) });
+            // Poll the responses first, to detect a broken stream before another request is sent on it.
+            biased;
+            message = inbound.message() => {
+                let Ok(Some(ForwardResponse { seq, response, clock_ns })) = message else { return };
+                // A response of an unknown kind drops the sender, so the caller sees an unknown outcome.
+                if let (Some(response_tx), Some(response)) = (pending.remove(&seq), response) {
+                    let _ = response_tx.send(Ok(Forwarded { response, clock: Duration::from_nanos(clock_ns) }));
                 }
             }
-            job = jobs.recv(), if head.is_none() => match job {
-                Some(job) => head = Some(job),
-                // The last handle to the connection was dropped, so there are no more callers.
-                None => break,
-            },
+            next = next_job, if pending.len() < IN_FLIGHT_MAX => {
+                let Some((permit, job)) = next else { return };
+                if !job.is_claimed.swap(true, Ordering::AcqRel) {
+                    seq += 1;
+                    pending.insert(seq, job.response_tx);
+                    permit.send(ForwardRequest { seq, term: job.term.0, request: Some(job.request) });
+                }
+            }
         }
     }
-    for answer in pending.into_values() {
-        let _left = answer.send(Err(PeerError::Broken));
-    }
-    head
 }

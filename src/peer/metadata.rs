@@ -31,7 +31,7 @@ pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: No
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` if the call is for another cluster or another node, or if metadata is missing.
-pub fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
+pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
     let text = |key: &'static str| {
         let value = metadata.get(key).and_then(|value| value.to_str().ok());
         value.ok_or_else(|| Status::failed_precondition(format!("missing metadata {key}")))
@@ -40,8 +40,7 @@ pub fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node_id: No
         let id = text(key)?.parse().map(NodeId);
         id.map_err(|_| Status::failed_precondition(format!("invalid metadata {key}: expected a node id")))
     };
-    let theirs = text(CLUSTER_ID)?;
-    if ClusterId::parse(theirs) != Some(cluster_id) {
+    if ClusterId::parse(text(CLUSTER_ID)?) != Some(cluster_id) {
         let message = format!("wrong cluster: this node belongs to cluster {cluster_id}");
         return Err(Status::failed_precondition(message));
     }

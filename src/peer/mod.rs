@@ -17,14 +17,14 @@ mod forward;
 mod metadata;
 mod serve;
 
+pub(crate) use accept::{AcceptOptions, Acceptor, Connection};
 pub use dial::{ConnectionClass, Peers, PeersConfig};
 pub use error::PeerError;
-pub use forward::{ForwardConnection, Forwarded};
-pub use metadata::check_metadata;
+pub use forward::Forwarded;
 pub use serve::{
     BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, serve, serve_connections,
 };
 
 /// The maximum size of a message on the peer port, in bytes. An append contains about 2 MiB of records, or one record
 /// that is larger.
-pub const PEER_MESSAGE_MAX_BYTES: usize = 8 << 20;
+const PEER_MESSAGE_MAX_BYTES: usize = 8 << 20;

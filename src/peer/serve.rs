@@ -1,10 +1,7 @@
 //! The gRPC server on the peer port. It hands calls to the traits that other modules implement.
 
 use std::{
-    collections::VecDeque,
-    future::poll_fn,
     io,
-    pin::Pin,
     sync::{Arc, OnceLock},
     task::Poll,
     time::Duration,
@@ -13,12 +10,10 @@ use std::{
 use futures_util::{
     Stream, StreamExt,
     future::BoxFuture,
-    stream::{BoxStream, FuturesUnordered},
+    stream::{self, BoxStream, FuturesUnordered},
 };
 use roster_api::transport::ByteStream;
-use tokio::{net::TcpListener, sync::mpsc};
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::task::AbortOnDropHandle;
+use tokio::net::TcpListener;
 use tonic::{
     Request, Response, Status, Streaming,
     metadata::MetadataMap,
@@ -26,9 +21,10 @@ use tonic::{
 };
 
 use super::{
-    PEER_MESSAGE_MAX_BYTES, accept, check_metadata,
+    PEER_MESSAGE_MAX_BYTES, accept,
     dial::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
     forward::IN_FLIGHT_MAX,
+    metadata::check_metadata,
 };
 use crate::{
     model::{ClusterId, NodeId},
@@ -44,12 +40,8 @@ use crate::{
 const STREAMS_PER_CONNECTION_MAX: u32 = 64;
 /// The maximum number of streams that another node has opened and reset before they were accepted.
 const PENDING_RESETS_MAX: usize = 64;
-/// The interval at which a connection is checked with a ping.
-const PING_EVERY: Duration = Duration::from_secs(1);
-/// The timeout for the response to a ping.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
-/// The maximum number of responses to forwarded requests that wait for the transport.
-const RESPONSES_WAITING_MAX: usize = 64;
 
 /// A stream of messages between two nodes.
 pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
@@ -63,7 +55,7 @@ pub trait BootstrapHandler: Send + Sync + 'static {
     fn bootstrap(&self, request: BootstrapRequest) -> BoxFuture<'static, Result<BootstrapResponse, Status>>;
 }
 
-/// Handles the calls with which nodes agree on the log. `from` is the calling node.
+/// Handles the Raft RPCs. `from` is the calling node.
 pub trait Consensus: Send + Sync + 'static {
     /// Handles a vote request or a pre-vote.
     fn vote(&self, from: NodeId, request: VoteRequest) -> BoxFuture<'static, Result<VoteResponse, Status>>;
@@ -107,7 +99,7 @@ pub struct PeerHandlers {
     pub cluster_id: ClusterId,
     /// The id of this node.
     pub node_id: NodeId,
-    /// Handles the calls that concern the log.
+    /// Handles the Raft RPCs.
     pub consensus: Arc<dyn Consensus>,
     /// Handles the requests on behalf of clients.
     pub forwards: Arc<dyn ForwardHandler>,
@@ -134,13 +126,6 @@ impl PeerService {
     /// Enables all other calls. Only the first call of this method has an effect.
     pub fn set_handlers(&self, handlers: PeerHandlers) {
         self.handlers.get_or_init(|| handlers);
-    }
-
-    /// Returns the service for tonic, with the message limits of the peer port.
-    fn into_server(self) -> PeerServer<Self> {
-        PeerServer::new(self)
-            .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
-            .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES)
     }
 
     /// Returns the handlers and the calling node. Rejects calls that aren't for this node of this cluster.
@@ -176,18 +161,21 @@ pub async fn serve_connections<S: ByteStream + Connected>(
     service: PeerService,
     shutdown: impl Future<Output = ()> + Send,
 ) -> io::Result<()> {
-    let serving = Server::builder()
+    let service = PeerServer::new(service)
+        .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES);
+    let server = Server::builder()
         .trace_fn(|request| tracing::debug_span!("peer_call", path = request.uri().path()))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
-        .http2_keepalive_interval(Some(PING_EVERY))
+        .http2_keepalive_interval(Some(PING_INTERVAL))
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        .add_service(service.into_server())
+        .add_service(service)
         .serve_with_incoming(connections);
     tokio::select! {
-        served = serving => served.map_err(io::Error::other),
+        result = server => result.map_err(io::Error::other),
         () = shutdown => Ok(()),
     }
 }
@@ -195,7 +183,7 @@ pub async fn serve_connections<S: ByteStream + Connected>(
 #[tonic::async_trait]
 impl Peer for PeerService {
     type AppendStream = MessageStream<AppendResponse>;
-    type ForwardStream = Pin<Box<dyn Stream<Item = Result<ForwardResponse, Status>> + Send>>;
+    type ForwardStream = MessageStream<ForwardResponse>;
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
         // A member that has just started sends metadata. Other callers only ask for the identity of this node.
@@ -211,11 +199,8 @@ impl Peer for PeerService {
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteResponse>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
-        handlers
-            .consensus
-            .vote(from, request.into_inner())
-            .await
-            .map(Response::new)
+        let response = handlers.consensus.vote(from, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Self::AppendStream>, Status> {
@@ -230,11 +215,8 @@ impl Peer for PeerService {
     ) -> Result<Response<SnapshotResponse>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
         let chunks = request.into_inner().boxed();
-        handlers
-            .consensus
-            .install_snapshot(from, chunks)
-            .await
-            .map(Response::new)
+        let response = handlers.consensus.install_snapshot(from, chunks).await?;
+        Ok(Response::new(response))
     }
 
     async fn transfer_leader(
@@ -242,11 +224,8 @@ impl Peer for PeerService {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderResponse>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
-        handlers
-            .consensus
-            .transfer_leader(from, request.into_inner())
-            .await
-            .map(Response::new)
+        let response = handlers.consensus.transfer_leader(from, request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     async fn forward(
@@ -254,20 +233,8 @@ impl Peer for PeerService {
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
-        let (answers, outbound) = mpsc::channel(RESPONSES_WAITING_MAX);
-        let task = tokio::spawn(serve_forwards(
-            Arc::clone(&handlers.forwards),
-            from,
-            request.into_inner(),
-            answers,
-        ));
-        let task = AbortOnDropHandle::new(task);
-        // The response stream owns the task, so closing the connection aborts the task.
-        let outbound = ReceiverStream::new(outbound).map(move |answer| {
-            let _owned = &task;
-            Ok(answer)
-        });
-        Ok(Response::new(Box::pin(outbound)))
+        let responses = serve_forwards(Arc::clone(&handlers.forwards), from, request.into_inner());
+        Ok(Response::new(responses))
     }
 
     async fn forward_page(
@@ -275,43 +242,38 @@ impl Peer for PeerService {
         request: Request<ForwardPageRequest>,
     ) -> Result<Response<ForwardPageResponse>, Status> {
         let (handlers, _from) = self.check_call(request.metadata())?;
-        handlers
-            .forwards
-            .forward_page(request.into_inner())
-            .await
-            .map(Response::new)
+        let response = handlers.forwards.forward_page(request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 }
 
-/// Handles the requests of one stream, at most [`IN_FLIGHT_MAX`] at a time. Sends each response as soon as it is ready.
-async fn serve_forwards(
-    forwards: Arc<dyn ForwardHandler>,
+/// Handles the requests of one stream, at most [`IN_FLIGHT_MAX`] at a time. Yields each response as soon as it is
+/// ready.
+fn serve_forwards(
+    handler: Arc<dyn ForwardHandler>,
     from: NodeId,
     mut requests: Streaming<ForwardRequest>,
-    answers: mpsc::Sender<ForwardResponse>,
-) {
-    let mut under_way = FuturesUnordered::new();
-    let mut ready = VecDeque::new();
-    let mut open = true;
-    while open || !under_way.is_empty() || !ready.is_empty() {
-        tokio::select! {
-            request = requests.message(), if open && under_way.len() + ready.len() < IN_FLIGHT_MAX => match request {
-                Ok(Some(request)) => {
-                    let mut answer = forwards.forwarded(from, request);
-                    // The first poll puts the request into the queue of its handler. It must happen here, so that
-                    // requests keep their order.
-                    match poll_fn(|context| Poll::Ready(answer.as_mut().poll(context))).await {
-                        Poll::Ready(answer) => ready.push_back(answer),
-                        Poll::Pending => under_way.push(answer),
+) -> MessageStream<ForwardResponse> {
+    let mut in_flight = FuturesUnordered::new();
+    let mut is_open = true;
+    Box::pin(stream::poll_fn(move |cx| {
+        while is_open && in_flight.len() < IN_FLIGHT_MAX {
+            match requests.poll_next_unpin(cx) {
+                Poll::Ready(Some(Ok(request))) => {
+                    let mut response = handler.forwarded(from, request);
+                    // The first poll queues the request in its handler. Polling here keeps the requests in order.
+                    match response.as_mut().poll(cx) {
+                        Poll::Ready(response) => return Poll::Ready(Some(Ok(response))),
+                        Poll::Pending => in_flight.push(response),
                     }
                 }
-                Ok(None) | Err(_) => open = false,
-            },
-            Some(answer) = under_way.next(), if !under_way.is_empty() => ready.push_back(answer),
-            slot = answers.reserve(), if !ready.is_empty() => match slot {
-                Ok(slot) => if let Some(answer) = ready.pop_front() { slot.send(answer) },
-                Err(_stream_gone) => return,
-            },
+                Poll::Ready(_) => is_open = false,
+                Poll::Pending => break,
+            }
         }
-    }
+        match in_flight.poll_next_unpin(cx) {
+            Poll::Ready(None) if is_open => Poll::Pending,
+            poll => poll.map(|response| response.map(Ok)),
+        }
+    }))
 }

@@ -2,21 +2,19 @@
 
 use std::{
     fs,
+    io::{self, Write as _},
+    net::TcpListener,
     path::{Path, PathBuf},
 };
 
-use tokio::net::TcpListener;
+use futures_util::future::{join_all, select_all, try_join_all};
 
-use super::{Listeners, RunningNode, Runtimes, ServerError, Signals, file_limit};
+use super::{RunningNode, ServerError, parse_log_filter, run_process};
 use crate::{
-    config::Config,
-    model::{NodeName, limits::INITIAL_MEMBERS_MAX},
-    raft::{KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, Timings},
-    telemetry,
+    config::{Config, ConfigError, Settings},
+    model::limits::INITIAL_MEMBERS_MAX,
 };
 
-/// The default client port of the first node. The other nodes use the ports after it.
-const FIRST_CLIENT_PORT: u16 = 7400;
 const PEER_PORTS_FILE: &str = "peer-ports";
 /// The maximum number of nodes.
 pub const DEV_NODES_MAX: usize = INITIAL_MEMBERS_MAX;
@@ -36,167 +34,103 @@ pub struct DevOptions {
     pub log_json: bool,
 }
 
-impl Default for DevOptions {
-    fn default() -> Self {
-        Self {
-            nodes: 1,
-            data_dir: None,
-            port: FIRST_CLIENT_PORT,
-            log: None,
-            log_json: false,
-        }
-    }
-}
-
-/// Runs a cluster until the process receives SIGTERM or SIGINT. Calls `ready` with the client endpoints once all nodes
-/// are ready. Blocks.
+/// Runs a cluster until the process receives SIGTERM or SIGINT. Calls `on_ready` with the client endpoints once all
+/// nodes are ready. Blocks.
 ///
 /// # Errors
 /// The cluster could not start, or had to stop because of an error.
-pub fn run_dev(options: &DevOptions, ready: impl FnOnce(&[String])) -> Result<(), ServerError> {
-    let log = options.log.as_deref().unwrap_or("warn");
-    let _logging = telemetry::start(Some(log), options.log_json).map_err(ServerError::Telemetry)?;
-    telemetry::abort_on_panic();
-    file_limit::raise_limit();
-    let temporary = match &options.data_dir {
-        Some(_) => None,
-        None => Some(TemporaryFolder::new()?),
-    };
-    let root = options
-        .data_dir
-        .clone()
-        .or_else(|| temporary.as_ref().map(|folder| folder.0.clone()))
-        .unwrap_or_default();
-    let runtimes = Runtimes::new()?;
-    let result = runtimes.api.block_on(run_cluster(options, &root, &runtimes, ready));
-    runtimes.stop();
-    result
-}
-
-async fn run_cluster(
-    options: &DevOptions,
-    root: &Path,
-    runtimes: &Runtimes,
-    ready: impl FnOnce(&[String]),
-) -> Result<(), ServerError> {
-    let mut signals = Signals::new()?;
-    let peer_ports = peer_ports(root, options.nodes).await?;
-    let names: Vec<NodeName> = (1..=options.nodes)
-        .map(|number| NodeName::parse(&format!("n{number}")).expect("n followed by a number is a valid name"))
-        .collect();
-    let address = |port: u16| format!("127.0.0.1:{port}");
-    let list: Vec<_> = names
-        .iter()
-        .cloned()
-        .zip(peer_ports.iter().copied().map(address))
-        .collect();
-    let mut starts = Vec::new();
-    for (at, name) in names.iter().enumerate() {
-        let offset = u16::try_from(at).unwrap_or(u16::MAX);
-        let client_port = if options.port == 0 {
-            0
-        } else {
-            options.port.saturating_add(offset)
-        };
-        let config = Config {
-            name: name.clone(),
-            data_dir: root.join(name.as_str()),
-            client_addr: address(client_port),
-            peer_addr: list[at].1.clone(),
-            client_advertise: None,
-            peer_advertise: None,
-            initial_cluster: list.clone(),
-            insecure: false,
-            timings: Timings::default(),
-            snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
-            log_kept_records: KEPT_BEHIND_SNAPSHOT,
-        };
-        let listeners = Listeners::bind(&config).await?;
-        let raft = runtimes.raft.handle().clone();
-        starts.push(async move { RunningNode::start(&config, listeners, &raft).await });
-    }
-    let nodes = tokio::select! {
-        nodes = futures_util::future::try_join_all(starts) => nodes?,
-        _ = signals.next() => return Ok(()),
-    };
-    let endpoints: Vec<String> = nodes.iter().map(|node| node.client_address().to_owned()).collect();
-    tokio::select! {
-        _ = futures_util::future::join_all(nodes.iter().map(RunningNode::wait_ready)) => {}
-        _ = signals.next() => return Ok(()),
-    }
-    ready(&endpoints);
-    let mut fatal = Box::pin(futures_util::future::select_all(nodes.iter().map(|node| {
-        let mut fatal = node.fatal();
-        Box::pin(async move {
-            fatal
-                .wait_for(Option::is_some)
-                .await
-                .ok()
-                .and_then(|reason| reason.clone())
-        })
-    })));
-    let result = tokio::select! {
-        _ = signals.next() => Ok(()),
-        (reason, ..) = &mut fatal => Err(ServerError::Fatal(reason.unwrap_or_else(|| "Raft stopped".to_owned()))),
-    };
-    drop(fatal);
-    let shutdowns = nodes.into_iter().map(|node| node.shut_down(false));
-    if tokio::time::timeout(super::SHUTDOWN_MAX, futures_util::future::join_all(shutdowns))
-        .await
-        .is_err()
-    {
-        tracing::warn!("shutdown timed out");
-    }
-    result
-}
-
-/// Returns the peer ports of a cluster of `count` nodes whose data is in `root`.
-///
-/// The log contains the members' addresses, so a cluster must have the same ports whenever it starts again. They are
-/// stored beside the data. A new cluster gets free ports.
-async fn peer_ports(root: &Path, count: usize) -> Result<Vec<u16>, ServerError> {
-    let file = root.join(PEER_PORTS_FILE);
-    let system = || ServerError::system(format!("could not set up the peer ports in {}", file.display()));
-    if let Ok(text) = fs::read_to_string(&file) {
-        let ports: Vec<u16> = text.split_whitespace().filter_map(|port| port.parse().ok()).collect();
-        if ports.len() == count {
-            return Ok(ports);
+pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result<(), ServerError> {
+    let log_filter = parse_log_filter(options.log.as_deref().or(Some("warn")))?;
+    let temp_dir;
+    let root = match &options.data_dir {
+        Some(path) => path,
+        None => {
+            temp_dir = tempfile::TempDir::with_prefix("roster-dev-")
+                .map_err(ServerError::system("could not create a temporary directory"))?;
+            temp_dir.path()
         }
-        return Err(ServerError::Identity(format!(
-            "{}: the directory has a cluster of {} nodes, not {count}: use --nodes {}, or another directory",
-            root.display(),
-            ports.len(),
-            ports.len()
-        )));
-    }
-    let mut listeners = Vec::new();
-    for _ in 0..count {
-        listeners.push(TcpListener::bind("127.0.0.1:0").await.map_err(system())?);
-    }
-    let mut ports = Vec::new();
-    for listener in &listeners {
-        ports.push(listener.local_addr().map_err(system())?.port());
-    }
-    fs::create_dir_all(root).map_err(system())?;
-    let text: String = ports.iter().map(|port| format!("{port}\n")).collect();
-    fs::write(&file, text).map_err(system())?;
-    Ok(ports)
+    };
+    run_process(log_filter, options.log_json, async |raft_runtime, mut signals| {
+        let configs = node_configs(root, options.nodes, options.port)?;
+        let startup = try_join_all(configs.iter().map(async |config| {
+            let node = RunningNode::start(config, raft_runtime).await?;
+            node.wait_ready().await;
+            Ok::<_, ServerError>(node)
+        }));
+        let nodes = tokio::select! {
+            result = startup => result?,
+            _ = signals.next() => return Ok(()),
+        };
+        on_ready(&nodes.iter().map(|node| node.client_address.clone()).collect::<Vec<_>>());
+        let fatal = select_all(nodes.iter().map(|node| Box::pin(node.wait_fatal())));
+        let result = tokio::select! {
+            _ = signals.next() => Ok(()),
+            (reason, ..) = fatal => Err(ServerError::Fatal(reason)),
+        };
+        join_all(nodes.into_iter().map(|node| node.shut_down(false))).await;
+        result
+    })
 }
 
-/// A temporary directory that is deleted when this value is dropped.
-struct TemporaryFolder(PathBuf);
-
-impl TemporaryFolder {
-    fn new() -> Result<Self, ServerError> {
-        let path = std::env::temp_dir().join(format!("roster-dev-{}", std::process::id()));
-        fs::create_dir_all(&path).map_err(ServerError::system(format!("could not create {}", path.display())))?;
-        Ok(Self(path))
+fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config>, ServerError> {
+    let context = format!("could not set up {}", root.join(PEER_PORTS_FILE).display());
+    let ports = peer_ports(root, count).map_err(ServerError::system(context))?;
+    if ports.len() != count {
+        let (root, size) = (root.display(), ports.len());
+        let problem = format!("{root} contains a cluster of {size} nodes: use --nodes {size}, or another directory");
+        return Err(ConfigError::new("nodes", problem).into());
     }
+    let members = (1_u32..).zip(&ports);
+    let entries = members.clone().map(|(id, port)| format!("n{id}=127.0.0.1:{port}"));
+    let initial_cluster = entries.collect::<Vec<_>>().join(",");
+    let configs = members.map(|(id, peer_port)| {
+        let client_port = match first_port {
+            0 => 0,
+            port => u32::from(port) + id - 1,
+        };
+        let settings = Settings {
+            name: Some(format!("n{id}")),
+            data_dir: Some(root.join(format!("n{id}"))),
+            client_addr: Some(format!("127.0.0.1:{client_port}")),
+            peer_addr: Some(format!("127.0.0.1:{peer_port}")),
+            initial_cluster: Some(initial_cluster.clone()),
+            ..Settings::default()
+        };
+        Ok(settings.check()?)
+    });
+    configs.collect()
 }
 
-impl Drop for TemporaryFolder {
-    fn drop(&mut self) {
-        // If this fails, the directory stays among the system's temporary files.
-        let _left_behind = fs::remove_dir_all(&self.0);
+/// Returns the peer ports of the cluster in `root`. For a new cluster, picks `count` free ports and stores them. The
+/// ports must not change at a restart, because the log contains the members' addresses.
+fn peer_ports(root: &Path, count: usize) -> io::Result<Vec<u16>> {
+    let path = root.join(PEER_PORTS_FILE);
+    if !path.try_exists()? {
+        fs::create_dir_all(root)?;
+        let mut file = tempfile::NamedTempFile::new_in(root)?;
+        // Bind all ports at once, so that they are distinct.
+        let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
+        for listener in listeners {
+            writeln!(file, "{}", listener?.local_addr()?.port())?;
+        }
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+    }
+    let parse = |line: &str| line.parse().map_err(io::Error::other);
+    fs::read_to_string(path)?.lines().map(parse).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn existing_cluster_never_gets_new_peer_ports() {
+        let directory = tempfile::tempdir().unwrap();
+        let configs = |count| node_configs(directory.path(), count, 0);
+        assert_eq!(configs(3).unwrap(), configs(3).unwrap());
+        assert!(matches!(configs(2), Err(ServerError::Config(_))));
+        fs::write(directory.path().join(PEER_PORTS_FILE), [0xff]).unwrap();
+        assert!(matches!(configs(3), Err(ServerError::System { .. })));
     }
 }

@@ -15,74 +15,75 @@ use crate::{
     storage::{DataDir, LogStore},
 };
 
-/// The interval between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The free space below which a disk counts as full, however small the registry is.
-const FULL_BELOW_BYTES: u64 = 96 << 20;
+const FULL_THRESHOLD_MIN_BYTES: u64 = 96 << 20;
 /// The free space required in addition to 1.25 times the size of the next snapshot.
-const BESIDE_SNAPSHOT_BYTES: u64 = 32 << 20;
-/// Hysteresis: a full disk counts as full until this much more is free. `Low` begins this far above `Full`.
+const HEADROOM_BYTES: u64 = 32 << 20;
+/// The margin above the full threshold within which a full disk stays `Full` and any other disk is `Low`.
 const HYSTERESIS_BYTES: u64 = 32 << 20;
 /// The age at which an unfinished write is logged.
-const SLOW_AFTER: Duration = Duration::from_secs(2);
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(2);
 /// The age at which an unfinished write counts as hung, which is fatal.
-const HUNG_AFTER: Duration = Duration::from_secs(10);
+const HUNG_WRITE_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The minimum gap between two checks that counts as a pause of the process.
-const PAUSED_AFTER: Duration = Duration::from_secs(3);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Measures for how long this process has been running without a pause.
 ///
 /// If the process or its machine was suspended for 15 s, an unfinished write is at least 15 s old, although the disk
 /// had no time to finish it. Without this correction, all nodes of a suspended cluster would exit on resume.
 struct PauseDetector {
-    since: Instant,
-    last: Instant,
+    resumed_at: Instant,
+    checked_at: Instant,
 }
 
 impl PauseDetector {
     fn new(now: Instant) -> Self {
-        Self { since: now, last: now }
+        Self {
+            resumed_at: now,
+            checked_at: now,
+        }
     }
 
     /// Returns the time since the last pause. Must be called at each check.
     fn running_for(&mut self, now: Instant) -> Duration {
-        if now.duration_since(self.last) > PAUSED_AFTER {
-            self.since = now;
+        if now.duration_since(self.checked_at) > PAUSE_THRESHOLD {
+            self.resumed_at = now;
         }
-        self.last = now;
-        now.duration_since(self.since)
+        self.checked_at = now;
+        now.duration_since(self.resumed_at)
     }
 }
 
 /// Monitors the disk until the node stops.
-pub(super) async fn monitor(node: Node, data: DataDir, log: LogStore, fatal: Fatal) {
+pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal: Fatal) {
     let stop = node.stopping();
-    let (mut space, mut slow) = (DiskSpace::Enough, false);
-    let mut looking: Option<JoinHandle<io::Result<u64>>> = None;
+    let (mut space, mut is_slow) = (DiskSpace::Enough, false);
+    let mut pending_task: Option<JoinHandle<io::Result<u64>>> = None;
     let mut pauses = PauseDetector::new(Instant::now());
     loop {
-        let watched = pauses.running_for(Instant::now());
-        let pressure = log.pressure();
-        slow = note_pressure(&fatal, slow, pressure.oldest.min(watched));
-        // This check may never return if the disk hangs. The loop must continue to look for hung writes.
-        let mut look = looking.take().unwrap_or_else(|| {
-            let looked = data.clone();
-            let has_enough = space == DiskSpace::Enough;
-            tokio::task::spawn_blocking(move || free_bytes(&looked, has_enough))
+        let running_for = pauses.running_for(Instant::now());
+        let stats = log.stats();
+        is_slow = check_write_age(&fatal, is_slow, stats.oldest_write_age.min(running_for));
+        // Reading the free space may never return if the disk hangs, and must not keep this loop from detecting that.
+        let mut task = pending_task.take().unwrap_or_else(|| {
+            let data_dir = data_dir.clone();
+            tokio::task::spawn_blocking(move || free_bytes(&data_dir, space == DiskSpace::Enough))
         });
-        match tokio::time::timeout(CHECK_INTERVAL, &mut look).await {
+        match tokio::time::timeout(CHECK_INTERVAL, &mut task).await {
             Ok(Ok(Ok(free))) => {
-                let full_below = full_below(node.raft().next_snapshot_bytes());
-                let next = classify(space, free, full_below);
-                log_change(space, next, free, full_below.saturating_add(HYSTERESIS_BYTES));
+                let full_threshold = full_threshold(node.raft().next_snapshot_bytes());
+                let next = classify(space, free, full_threshold);
+                log_change(space, next, free, full_threshold.saturating_add(HYSTERESIS_BYTES));
                 space = next;
             }
             Ok(Ok(Err(error))) => tracing::debug!(%error, "could not read the free space"),
-            Ok(Err(_runtime_stops)) => return,
-            Err(_elapsed) => looking = Some(look),
+            Ok(Err(_)) => return,
+            Err(_elapsed) => pending_task = Some(task),
         }
-        node.raft().set_disk_space(if pressure.waits_for_space {
+        node.raft().set_disk_space(if stats.is_disk_full {
             DiskSpace::Exhausted
         } else {
             space
@@ -94,35 +95,35 @@ pub(super) async fn monitor(node: Node, data: DataDir, log: LogStore, fatal: Fat
     }
 }
 
-/// Returns the free space, including the node's reserve. Allocates the reserve if `has_enough`. Blocks.
-fn free_bytes(data: &DataDir, has_enough: bool) -> io::Result<u64> {
-    if has_enough && let Err(error) = data.allocate_reserve() {
+/// Returns the free space, including the node's reserve. Blocks.
+fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
+    if allocate_reserve && let Err(error) = data_dir.allocate_reserve() {
         tracing::debug!(%error, "could not reserve space for the log");
     }
-    Ok(data.free_bytes()? + data.reserve_bytes())
+    Ok(data_dir.free_bytes()? + data_dir.reserve_bytes())
 }
 
 /// Returns the free space below which a disk counts as full.
-fn full_below(next_snapshot: u64) -> u64 {
+fn full_threshold(next_snapshot: u64) -> u64 {
     next_snapshot
         .saturating_add(next_snapshot / 4)
-        .saturating_add(BESIDE_SNAPSHOT_BYTES)
-        .max(FULL_BELOW_BYTES)
+        .saturating_add(HEADROOM_BYTES)
+        .max(FULL_THRESHOLD_MIN_BYTES)
 }
 
-/// Classifies the free space. `before` is the previous result.
-fn classify(before: DiskSpace, free: u64, full_below: u64) -> DiskSpace {
-    if free < full_below {
+/// Classifies the free space. The `previous` result provides the hysteresis.
+fn classify(previous: DiskSpace, free: u64, full_threshold: u64) -> DiskSpace {
+    if free < full_threshold {
         DiskSpace::Full
-    } else if free < full_below.saturating_add(HYSTERESIS_BYTES) {
-        before.clamp(DiskSpace::Low, DiskSpace::Full)
+    } else if free < full_threshold.saturating_add(HYSTERESIS_BYTES) {
+        previous.clamp(DiskSpace::Low, DiskSpace::Full)
     } else {
         DiskSpace::Enough
     }
 }
 
-fn log_change(before: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes: u64) {
-    match (before >= DiskSpace::Full, now >= DiskSpace::Full) {
+fn log_change(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes: u64) {
+    match (previous >= DiskSpace::Full, now >= DiskSpace::Full) {
         (false, true) => {
             let missing_bytes = needed_bytes.saturating_sub(free_bytes);
             tracing::error!(missing_bytes, "low disk space: delete files or deregister instances");
@@ -132,18 +133,22 @@ fn log_change(before: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes: 
     }
 }
 
-fn note_pressure(fatal: &Fatal, was_slow: bool, oldest: Duration) -> bool {
-    if oldest > HUNG_AFTER {
-        fatal.end(format!("the disk has not finished a write for {} s", oldest.as_secs()));
+/// Logs a slow write and reports a hung one as fatal. Returns whether the disk is slow.
+fn check_write_age(fatal: &Fatal, was_slow: bool, write_age: Duration) -> bool {
+    if write_age > HUNG_WRITE_THRESHOLD {
+        fatal.end(format!(
+            "the disk has not finished a write for {} s",
+            write_age.as_secs()
+        ));
     }
-    let slow = oldest > SLOW_AFTER;
-    if slow && !was_slow {
+    let is_slow = write_age > SLOW_WRITE_THRESHOLD;
+    if is_slow && !was_slow {
         tracing::warn!(
-            oldest_ms = oldest.as_millis(),
+            oldest_ms = write_age.as_millis(),
             "the disk is slow: a write has been waiting"
         );
     }
-    slow
+    is_slow
 }
 
 #[cfg(test)]
@@ -153,7 +158,7 @@ mod tests {
     #[test]
     fn disk_is_full_while_next_snapshot_barely_fits() {
         use DiskSpace::{Enough, Full, Low};
-        for (before, free, next_snapshot, expected) in [
+        for (previous, free, next_snapshot, expected) in [
             (Enough, 200, 1, Enough),
             (Enough, 127, 1, Low),
             (Low, 97, 1, Low),
@@ -166,16 +171,16 @@ mod tests {
             (Full, 563, 400, Full),
             (Full, 565, 400, Enough),
         ] {
-            let judged = classify(before, free << 20, full_below(next_snapshot << 20));
-            assert_eq!(judged, expected, "{before:?}, {free} MiB, {next_snapshot} MiB");
+            let space = classify(previous, free << 20, full_threshold(next_snapshot << 20));
+            assert_eq!(space, expected, "{previous:?}, {free} MiB, {next_snapshot} MiB");
         }
     }
 
     #[test]
     fn process_pause_is_not_hung_disk() {
-        let began = Instant::now();
-        let at = |ms| began + Duration::from_millis(ms);
-        let mut pauses = PauseDetector::new(began);
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut pauses = PauseDetector::new(start);
         assert_eq!(pauses.running_for(at(1_000)), Duration::from_secs(1));
         assert_eq!(pauses.running_for(at(2_500)), Duration::from_millis(2_500));
         assert_eq!(pauses.running_for(at(17_500)), Duration::ZERO, "stopped for 15 s");
@@ -185,10 +190,10 @@ mod tests {
     #[test]
     fn only_hung_write_ends_node() {
         let fatal = Fatal::default();
-        assert!(!note_pressure(&fatal, false, Duration::from_millis(500)));
-        assert!(note_pressure(&fatal, false, Duration::from_secs(3)));
+        assert!(!check_write_age(&fatal, false, Duration::from_millis(500)));
+        assert!(check_write_age(&fatal, false, Duration::from_secs(3)));
         assert_eq!(fatal.reason(), None);
-        assert!(note_pressure(&fatal, true, Duration::from_secs(11)));
+        assert!(check_write_age(&fatal, true, Duration::from_secs(11)));
         assert!(fatal.reason().is_some_and(|reason| reason.contains("11 s")));
     }
 }

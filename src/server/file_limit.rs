@@ -7,41 +7,41 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The number of file descriptors that clients never get: 128 connections from other nodes, a few dozen to them, and
 /// the database's files.
-const RESERVED: u64 = 384;
+const RESERVED_FILES: u64 = 384;
 /// The number of file descriptors below which the node logs a warning.
-const WARN_BELOW: u64 = 1_024;
+const WARNING_THRESHOLD: u64 = 1_024;
 
-/// Raises the limit as far as this process may. Many systems start with 1,024, because of programs that use `select`.
+/// Raises the limit to the hard limit. Many systems start with 1,024, because of programs that use `select`.
 pub(super) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
-        let raised = Rlimit {
+        let new_limit = Rlimit {
             current: limit.maximum,
             ..limit
         };
-        if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        if let Err(error) = setrlimit(Resource::Nofile, new_limit) {
             tracing::warn!(%error, "could not raise the limit of open files");
         }
     }
     if let Some(files) = getrlimit(Resource::Nofile).current
-        && files < WARN_BELOW
+        && files < WARNING_THRESHOLD
     {
         tracing::warn!(files, "low limit of open files: few clients can connect");
     }
 }
 
-/// Returns the maximum number of client connections: `wanted`, or less if the limit of open files is too low.
-pub(super) fn max_clients(wanted: usize) -> usize {
-    client_share(getrlimit(Resource::Nofile).current, wanted)
+/// Returns the maximum number of client connections: `limit`, or less if the limit of open files is too low.
+pub(super) fn max_clients(limit: usize) -> usize {
+    client_share(getrlimit(Resource::Nofile).current, limit)
 }
 
-fn client_share(files: Option<u64>, wanted: usize) -> usize {
+fn client_share(files: Option<u64>, limit: usize) -> usize {
     let Some(files) = files else {
-        return wanted;
+        return limit;
     };
     // If there are few file descriptors, clients get at least an eighth of them.
-    let left = files.saturating_sub(RESERVED).max(files / 8);
-    usize::try_from(left).map_or(wanted, |left| left.min(wanted))
+    let available = files.saturating_sub(RESERVED_FILES).max(files / 8);
+    usize::try_from(available).map_or(limit, |available| available.min(limit))
 }
 
 #[cfg(test)]

@@ -1,77 +1,78 @@
 //! Serves `/livez`, `/readyz` and `/metrics` on the client port, and keeps the gRPC health service up to date.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
-use axum::{Router, extract::State, http::StatusCode, response::IntoResponse, routing::get};
+use axum::{
+    Router,
+    extract::State,
+    http::StatusCode,
+    response::{IntoResponse, Result},
+    routing::get,
+};
 use tokio::{sync::watch, time::Instant};
 
 use super::metrics;
 use crate::{
     node::Node,
-    service::{HealthReporter, Readiness},
+    service::{Api, Readiness},
+    storage::LogStore,
     wire::request::ReadOptions,
 };
 
-/// The maximum duration of a readiness check.
-const READY_WITHIN: Duration = Duration::from_secs(2);
-/// The maximum time since a quorum confirmed a ready node's state. Such a node would answer a linearizable read.
-const READY_AGE: Duration = Duration::from_secs(2);
+/// The timeout of the read that `/readyz` performs.
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The health service reports a node as ready if a quorum has confirmed its state within this time.
+const READY_MAX_AGE: Duration = Duration::from_secs(2);
+const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
+const NO_CLUSTER: (StatusCode, &str) = (StatusCode::SERVICE_UNAVAILABLE, "this node has no cluster yet\n");
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Returns the routes of a running node.
-pub(super) fn router(node: Node) -> Router {
+/// The node, once it has joined its cluster, and its log.
+type HttpState = State<(Arc<OnceLock<Node>>, LogStore)>;
+
+/// Returns the routes. Until `node` is set, the node is live but not ready.
+pub(super) fn router(node: Arc<OnceLock<Node>>, log: LogStore) -> Router {
     Router::new()
-        .route("/livez", get(live))
+        .route("/livez", get("ok\n"))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics_page))
-        .with_state(node)
+        .with_state((node, log))
 }
 
-/// Returns the same routes for a node that has no cluster yet: it is live but not ready.
-pub(super) fn waiting_router() -> Router {
-    let not_ready = || async { (StatusCode::SERVICE_UNAVAILABLE, "this node has no cluster yet\n") };
-    Router::new()
-        .route("/livez", get(live))
-        .route("/readyz", get(not_ready))
-        .route("/metrics", get(not_ready))
-}
-
-async fn live() -> &'static str {
-    "ok\n"
-}
-
-/// Performs a linearizable read, because a ready node must be able to answer one.
-async fn ready(State(node): State<Node>) -> impl IntoResponse {
-    match node.read(ReadOptions::default(), Instant::now() + READY_WITHIN).await {
-        Ok(_) => (StatusCode::OK, "ok\n".to_owned()),
-        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+/// Performs a linearizable read, because a ready node must be able to serve one.
+async fn ready(State((node, _)): HttpState) -> Result<&'static str> {
+    let node = node.get().ok_or(NO_CLUSTER)?;
+    match node.read(ReadOptions::default(), Instant::now() + READY_TIMEOUT).await {
+        Ok(_) => Ok("ok\n"),
+        Err(error) => Err((StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into()),
     }
 }
 
-async fn metrics_page(State(node): State<Node>) -> impl IntoResponse {
-    ([(http::header::CONTENT_TYPE, METRICS_TYPE)], metrics::page(&node))
+async fn metrics_page(State((node, log)): HttpState) -> Result<impl IntoResponse> {
+    let page = metrics::page(node.get().ok_or(NO_CLUSTER)?, log.stats());
+    Ok(([(http::header::CONTENT_TYPE, METRICS_TYPE)], page))
 }
 
 /// Updates the health service from the node's state until the node stops.
-pub(super) async fn update_health(node: Node, health: HealthReporter, ready_now: watch::Sender<bool>, every: Duration) {
+pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<bool>) {
     let stop = node.stopping();
-    let mut was_ready = false;
-    loop {
-        let ready = node.age().is_some_and(|age| age <= READY_AGE);
-        match (std::mem::replace(&mut was_ready, ready), ready) {
-            (false, true) => tracing::info!("ready"),
-            (true, false) => tracing::info!("not ready: no quorum has confirmed this node's state recently"),
-            _ => {}
+    while !stop.is_cancelled() {
+        let is_ready = node.age().is_some_and(|age| age <= READY_MAX_AGE);
+        if is_ready != *ready_tx.borrow() {
+            if is_ready {
+                tracing::info!("ready");
+                api.set_readiness(Readiness::Ready).await;
+            } else {
+                tracing::info!("not ready: no quorum has confirmed this node's state recently");
+                api.set_readiness(Readiness::NotReady).await;
+            }
+            ready_tx.send_replace(is_ready);
         }
-        health
-            .set(if ready { Readiness::Ready } else { Readiness::NotReady })
-            .await;
-        ready_now.send_replace(ready);
-        tokio::select! {
-            () = stop.cancelled() => break,
-            () = tokio::time::sleep(every) => {}
-        }
+        let _ = tokio::time::timeout(HEALTH_UPDATE_INTERVAL, stop.cancelled()).await;
     }
-    health.set(Readiness::Stopping).await;
+    api.set_readiness(Readiness::Stopping).await;
 }

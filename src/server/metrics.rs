@@ -9,20 +9,23 @@ use prometheus_client::{
 use crate::{
     node::Node,
     raft::{DiskSpace, Role},
+    storage::LogStats,
     telemetry,
 };
 
 /// Returns the current metrics of a node.
-pub(super) fn page(node: &Node) -> String {
+pub(super) fn page(node: &Node, log: LogStats) -> String {
     let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
     let disk_full = node.raft().disk_space() >= DiskSpace::Full;
     let age = node.age().map_or(-1.0, |age| age.as_secs_f64());
     #[rustfmt::skip] // a table is easiest to read with one row per line
     let (gauges, seconds, counters) = ([
-        ("is_leader", "1 while this node leads", u64::from(status.role == Role::Leader)),
+        ("is_leader", "1 while this node is the leader", u64::from(status.role == Role::Leader)),
         ("has_leader", "1 while this node knows a leader", status.leader.is_some().into()),
         ("term", "The current Raft term of this node", node.term().0),
         ("log_index", "The index of the last log entry", status.log_index.0),
+        ("log_durable_index", "The index of the last synced log entry", log.durable_index.unwrap_or(0)),
+        ("log_queued_writes", "Log writes that are waiting for the disk", log.queued_writes as u64),
         ("applied_index", "The index of the last applied entry", status.applied_index.0),
         ("revision", "The registry's revision on this node", state.revision().0),
         ("instances", "Registered instances", state.instance_count() as u64),
@@ -40,7 +43,8 @@ pub(super) fn page(node: &Node) -> String {
     ], [
         ("watch_overflows", "Times that the queue of a slow watcher overflowed", hub.lagged),
         ("watch_resets", "Times that a watcher received a snapshot instead of changes", hub.resets),
-        ("log_lines_dropped", "Log lines that were dropped because nobody read the output", telemetry::dropped_lines()),
+        ("log_lines_dropped", "Log lines that were dropped because stderr was blocked", telemetry::dropped_lines()),
+        ("log_syncs", "Syncs of the Raft log", log.syncs),
     ]);
     let mut registry = Registry::with_prefix("roster");
     for (name, help, value) in gauges {

@@ -2,7 +2,7 @@
 //!
 //! Raft has its own runtime, so that no load of API calls can delay a heartbeat.
 
-mod bootstrap_service;
+mod bootstrap;
 mod dev;
 mod disk;
 mod file_limit;
@@ -10,19 +10,19 @@ mod http;
 mod listener;
 mod metrics;
 mod node_storage;
-mod ports;
 mod running_node;
-mod swappable_api;
 mod watchdog;
 
 use std::{path::PathBuf, time::Duration};
 
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle};
+use tracing_subscriber::EnvFilter;
 
 pub use self::dev::{DEV_NODES_MAX, DevOptions, run_dev};
-use self::{ports::Listeners, running_node::RunningNode};
+use self::{bootstrap::BootstrapError, running_node::RunningNode};
 use crate::{
-    config::{Config, ConfigError, Settings},
+    config::{ConfigError, Settings},
+    storage::{DataDir, Identity},
     telemetry,
 };
 
@@ -32,9 +32,7 @@ const RAFT_THREADS_MAX: usize = 2;
 /// The number of processors per Raft thread. The API's threads use the remaining processors.
 const PROCESSORS_PER_RAFT_THREAD: usize = 4;
 /// The maximum time that a runtime may take to stop.
-const RUNTIME_STOP_MAX: Duration = Duration::from_secs(1);
-/// The timeout of a graceful shutdown. Together with stopping both runtimes, shutdown takes less than 10 s.
-const SHUTDOWN_MAX: Duration = Duration::from_secs(7);
+const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of `roster server`.
 #[derive(Clone, Debug, Default)]
@@ -53,37 +51,30 @@ pub enum ServerError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// Logging could not be started.
-    #[error("{0}")]
-    Telemetry(String),
     /// A call to the operating system failed, for example to start a thread or create a directory.
-    #[error("{what}: {error}")]
+    #[error("{context}: {error}")]
     System {
         /// The operation that failed.
-        what: String,
+        context: String,
         /// The error of the operating system.
         #[source]
         error: std::io::Error,
     },
-    /// The server can't listen on an address.
-    #[error("--{setting} {address}: {problem}")]
-    Listen {
-        /// The setting that contains the address.
-        setting: &'static str,
-        /// The address as configured.
-        address: String,
-        /// The problem, and what to do about it.
-        problem: String,
-    },
     /// The data directory can't be used.
     #[error(transparent)]
     Data(#[from] crate::storage::OpenError),
-    /// The data directory belongs to another node or cluster.
-    #[error("{0}")]
-    Identity(String),
+    /// The data directory belongs to another node.
+    #[error("--data-dir {}: the directory belongs to node {} of cluster {}: check --name and --data-dir",
+        path.display(), owner.name, owner.cluster_id)]
+    WrongDataDir {
+        /// The data directory.
+        path: PathBuf,
+        /// The identity that is stored in the directory.
+        owner: Identity,
+    },
     /// The node can't join its cluster.
     #[error(transparent)]
-    Bootstrap(#[from] crate::node::bootstrap::BootstrapError),
+    Bootstrap(Box<dyn std::error::Error + Send + Sync>),
     /// Raft could not start from the stored state.
     #[error(transparent)]
     Raft(#[from] crate::raft::StartError),
@@ -93,9 +84,15 @@ pub enum ServerError {
 }
 
 impl ServerError {
-    fn system(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
-        let what = what.into();
-        move |error| Self::System { what, error }
+    fn system(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
+        let context = context.into();
+        move |error| Self::System { context, error }
+    }
+}
+
+impl From<BootstrapError> for ServerError {
+    fn from(error: BootstrapError) -> Self {
+        Self::Bootstrap(error.into())
     }
 }
 
@@ -105,94 +102,70 @@ impl ServerError {
 /// The node could not start, or had to stop because of an error.
 pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     let settings = match &options.config {
-        Some(path) => options.settings.over(Settings::read(path)?),
+        Some(path) => options.settings.with_fallback(Settings::read(path)?),
         None => options.settings,
     };
-    let (log, log_json) = (settings.log.clone(), settings.log_json.unwrap_or(false));
     let config = settings.check()?;
+    let log_filter = parse_log_filter(settings.log.as_deref())?;
     if options.check {
-        config.check_initial_cluster()?;
-        return telemetry::check(log.as_deref()).map_err(ServerError::Telemetry);
+        if !DataDir::has_identity(&config.data_dir) {
+            config.check_initial_cluster()?;
+        }
+        return Ok(());
     }
-    let _logging = telemetry::start(log.as_deref(), log_json).map_err(ServerError::Telemetry)?;
+    let log_json = settings.log_json.unwrap_or(false);
+    run_process(log_filter, log_json, async |raft_runtime, mut signals| {
+        let node = tokio::select! {
+            result = RunningNode::start(&config, raft_runtime) => result?,
+            signal = signals.next() => {
+                tracing::info!(signal, "stopped before joining the cluster");
+                return Ok(());
+            }
+        };
+        let result = tokio::select! {
+            signal = signals.next() => {
+                tracing::info!(signal, "shutting down");
+                node.shut_down(true).await;
+                Ok(())
+            }
+            reason = node.wait_fatal() => {
+                tracing::error!(reason, "stopping after a fatal error");
+                Err(ServerError::Fatal(reason))
+            }
+        };
+        tracing::info!("stopped");
+        result
+    })
+}
+
+fn parse_log_filter(text: Option<&str>) -> Result<EnvFilter, ConfigError> {
+    let text = text.unwrap_or_default();
+    telemetry::parse_filter(text).map_err(|error| ConfigError::new("log", format!("{text:?}: {error}")))
+}
+
+/// Sets up logging, the runtimes and the signal handlers. Then runs `main` on the API's runtime, and passes Raft's
+/// runtime to it.
+fn run_process(
+    log_filter: EnvFilter,
+    log_json: bool,
+    main: impl AsyncFnOnce(&Handle, Signals) -> Result<(), ServerError>,
+) -> Result<(), ServerError> {
+    telemetry::start(log_filter, log_json).map_err(ServerError::system("could not start logging"))?;
     telemetry::abort_on_panic();
     file_limit::raise_limit();
-    let runtimes = Runtimes::new()?;
-    let result = runtimes.api.block_on(run_node(&config, &runtimes));
-    runtimes.stop();
-    result
-}
-
-struct Runtimes {
-    api: Runtime,
-    raft: Runtime,
-}
-
-impl Runtimes {
-    fn new() -> Result<Self, ServerError> {
-        let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let raft_threads = (processors / PROCESSORS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
-        let api = Builder::new_multi_thread()
-            .enable_all()
-            .worker_threads(processors.saturating_sub(raft_threads).max(1))
-            .thread_name("api")
-            .build();
-        let raft = Builder::new_multi_thread()
-            .enable_all()
-            .worker_threads(raft_threads)
-            .thread_name("raft")
-            .build();
-        Ok(Self {
-            api: api.map_err(ServerError::system("could not start threads"))?,
-            raft: raft.map_err(ServerError::system("could not start threads"))?,
-        })
-    }
-
-    fn stop(self) {
-        self.api.shutdown_timeout(RUNTIME_STOP_MAX);
-        self.raft.shutdown_timeout(RUNTIME_STOP_MAX);
-    }
-}
-
-async fn run_node(config: &Config, runtimes: &Runtimes) -> Result<(), ServerError> {
-    // Install the handlers first, so that a signal during startup also causes a clean exit.
-    let mut signals = Signals::new()?;
-    let listeners = Listeners::bind(config).await?;
-    tracing::info!(
-        node = %config.name,
-        client_addr = %listeners.client_address,
-        peer_addr = %listeners.peer_address,
-        data_dir = %config.data_dir.display(),
-        version = env!("CARGO_PKG_VERSION"),
-        "starting"
-    );
-    let running = tokio::select! {
-        running = RunningNode::start(config, listeners, runtimes.raft.handle()) => running?,
-        signal = signals.next() => {
-            tracing::info!(signal, "stopped before joining the cluster");
-            return Ok(());
-        }
+    let runtime = |name: &str, threads| {
+        let mut builder = Builder::new_multi_thread();
+        builder.enable_all().worker_threads(threads).thread_name(name);
+        builder.build().map_err(ServerError::system("could not start threads"))
     };
-    let mut fatal = running.fatal();
-    let result = tokio::select! {
-        signal = signals.next() => {
-            tracing::info!(signal, "shutting down");
-            Ok(())
-        }
-        reason = fatal.wait_for(Option::is_some) => {
-            let reason = reason.ok().and_then(|reason| reason.clone()).unwrap_or_else(|| "Raft stopped".to_owned());
-            tracing::error!(reason, "stopping after a fatal error");
-            Err(ServerError::Fatal(reason))
-        }
-    };
-    if result.is_ok()
-        && tokio::time::timeout(SHUTDOWN_MAX, running.shut_down(true))
-            .await
-            .is_err()
-    {
-        tracing::warn!("shutdown timed out");
-    }
-    tracing::info!("stopped");
+    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let raft_threads = (processors / PROCESSORS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
+    let api = runtime("api", (processors - raft_threads).max(1))?;
+    let raft = runtime("raft", raft_threads)?;
+    let result = api.block_on(async { main(raft.handle(), Signals::new()?).await });
+    api.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
+    raft.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
+    telemetry::flush();
     result
 }
 
@@ -217,5 +190,49 @@ impl Signals {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    #[test]
+    fn help_states_the_actual_defaults() {
+        let command = Settings::augment_args(clap::Command::new("server")).mut_args(|arg| arg.env(None));
+        let defaults = command.get_arguments().filter_map(|arg| {
+            let help = arg.get_help()?.to_string();
+            let value = help.split_once("[default: ")?.1.strip_suffix(']')?;
+            Some(format!("--{}={value}", arg.get_long()?))
+        });
+        let defaults: Vec<_> = defaults.collect();
+        let config = |flags: &[String]| {
+            let required = ["server", "--name=n1", "--data-dir=d"].map(String::from);
+            let matches = command.clone().get_matches_from(required.iter().chain(flags));
+            Settings::from_arg_matches(&matches).unwrap().check().unwrap()
+        };
+        assert!(!defaults.is_empty());
+        assert_eq!(config(&defaults), config(&[]));
+    }
+
+    #[test]
+    fn check_ignores_initial_cluster_if_node_has_data() {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = Settings {
+            name: Some("n1".into()),
+            data_dir: Some(directory.path().to_owned()),
+            initial_cluster: Some("n2=127.0.0.1:7501".into()),
+            ..Settings::default()
+        };
+        let options = ServerOptions {
+            settings,
+            config: None,
+            check: true,
+        };
+        run(options.clone()).unwrap_err();
+        std::fs::write(directory.path().join("identity"), "").unwrap();
+        run(options).unwrap();
     }
 }

@@ -1,24 +1,21 @@
 //! Opens a node's data directory when the node starts.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use super::{ServerError, bootstrap_service::StoreIdentity};
+use super::ServerError;
 use crate::{
     config::Config,
-    model::NodeName,
-    node::bootstrap::ClusterIdentity,
     raft::Fatal,
-    storage::{DataDir, Identity, LogStore, OpenError, SnapshotStore, verify_no_gap},
+    storage::{DataDir, LogStorage as _, LogStore, OpenError, SnapshotStore, verify_no_gap},
 };
 
-const RETRY_FULL_DISK_EVERY: Duration = Duration::from_secs(1);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An open data directory whose contents have been checked.
 pub(super) struct NodeStorage {
-    pub(super) data: DataDir,
+    pub(super) data_dir: DataDir,
     pub(super) log: LogStore,
     pub(super) snapshots: SnapshotStore,
-    pub(super) identity: Option<Identity>,
     pub(super) fatal: Fatal,
     /// Whether the log is initialized. If not, the node is new, even if it already has an identity.
     pub(super) has_log: bool,
@@ -32,77 +29,50 @@ impl NodeStorage {
     pub(super) async fn open(config: &Config) -> Result<Self, ServerError> {
         let mut is_retry = false;
         loop {
-            match Self::open_now(config) {
-                Err(ServerError::Data(full @ OpenError::DiskFull { .. })) => {
+            match Self::try_open(config) {
+                Err(ServerError::Data(error @ OpenError::DiskFull { .. })) => {
                     if !std::mem::replace(&mut is_retry, true) {
-                        tracing::error!(error = %full, "disk full: waiting for space before starting");
+                        tracing::error!(%error, "disk full: waiting for space before starting");
                     }
-                    tokio::time::sleep(RETRY_FULL_DISK_EVERY).await;
+                    tokio::time::sleep(DISK_FULL_RETRY_INTERVAL).await;
                 }
-                opened => return opened,
+                result => return result,
             }
         }
     }
 
-    fn open_now(config: &Config) -> Result<Self, ServerError> {
-        let data = DataDir::open(&config.data_dir)?;
+    /// Deliberately blocks the main thread, and so delays signals: RocksDB can abort a process that exits while another
+    /// thread is using a database.
+    fn try_open(config: &Config) -> Result<Self, ServerError> {
+        let data_dir = DataDir::open(&config.data_dir)?;
         let fatal = Fatal::default();
         let log = {
             let fatal = fatal.clone();
-            LogStore::open(&data, move |error| fatal.end(error.to_string()))
+            LogStore::open(&data_dir, move |error| fatal.end(error.to_string()))
         };
         if let Err(OpenError::DiskFull { .. }) = log {
             // This deletes half-written snapshots, which may be what fills the disk. The log is opened first, because
             // data written by a newer release must not be changed.
-            SnapshotStore::open(&data)?;
+            SnapshotStore::open(&data_dir)?;
         }
         let log = log?;
-        let snapshots = SnapshotStore::open(&data)?;
+        let snapshots = SnapshotStore::open(&data_dir)?;
         verify_no_gap(&log, &snapshots)?;
-        let identity = own_identity(&data, config)?;
-        let began = log.bounds().1.is_some() || snapshots.latest().is_some();
+        if let Some(owner) = data_dir.identity().filter(|identity| identity.name != config.name) {
+            return Err(ServerError::WrongDataDir {
+                path: config.data_dir.clone(),
+                owner: owner.clone(),
+            });
+        }
+        let has_log = log.bounds().1.is_some() || snapshots.latest().is_some();
         Ok(Self {
-            data,
+            data_dir,
             log,
             snapshots,
-            identity,
             fatal,
-            has_log: began,
+            has_log,
         })
     }
-
-    /// Returns a function that stores the node's identity durably.
-    pub(super) fn identity_writer(&self, name: &NodeName) -> Arc<StoreIdentity> {
-        let (data, name) = (self.data.clone(), name.clone());
-        Arc::new(move |cluster: &ClusterIdentity| {
-            let identity = Identity {
-                cluster_id: cluster.cluster_id,
-                node_id: cluster.node_id,
-                name: name.clone(),
-            };
-            data.save_identity(&identity).map_err(|error| error.to_string())
-        })
-    }
-}
-
-/// Returns the stored identity, or `None` if there is none. Returns an error if it is another node's.
-fn own_identity(data: &DataDir, config: &Config) -> Result<Option<Identity>, ServerError> {
-    let Some(identity) = data.identity() else {
-        return Ok(None);
-    };
-    if identity.name == config.name {
-        return Ok(Some(identity.clone()));
-    }
-    Err(ServerError::Identity(format!(
-        "--data-dir {}: the directory belongs to node {} of cluster {}, not to {}: start {} with it, \
-         or use another directory for {}",
-        config.data_dir.display(),
-        identity.name,
-        identity.cluster_id,
-        config.name,
-        identity.name,
-        config.name
-    )))
 }
 
 #[cfg(test)]
@@ -127,10 +97,10 @@ mod tests {
             data_dir: Some(directory.path().to_owned()),
             ..Settings::default()
         };
-        let opened = NodeStorage::open_now(&settings.check().unwrap()).map(drop);
+        let result = NodeStorage::try_open(&settings.check().unwrap()).map(drop);
         assert!(
-            matches!(opened, Err(ServerError::Data(OpenError::DiskFull { .. }))),
-            "{opened:?}"
+            matches!(result, Err(ServerError::Data(OpenError::DiskFull { .. }))),
+            "{result:?}"
         );
         assert!(!partial.exists());
     }

@@ -10,63 +10,62 @@ use tokio::time::Instant;
 use crate::{node::Node, raft::Fatal, telemetry};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The stall after which the leadership is transferred. Normally, the proposer's loop runs at least every 100 ms.
+/// The stall duration after which the leadership is transferred. The proposer's loop runs at least every 100 ms.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
-/// The stall after which the process exits.
+/// The stall duration after which the process exits.
 const EXIT_AFTER: Duration = Duration::from_secs(10);
 /// The maximum time for a graceful exit. After that, the process is aborted.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a leadership transfer.
-const TRANSFER_MAX: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Measures how long a counter hasn't advanced, excluding pauses of the process.
-struct Stall {
-    turns: u64,
-    looked: Instant,
-    lasts: Duration,
+struct StallDetector {
+    counter: u64,
+    checked_at: Instant,
+    stalled_for: Duration,
 }
 
-impl Stall {
+impl StallDetector {
     fn new(now: Instant) -> Self {
         Self {
-            turns: 0,
-            looked: now,
-            lasts: Duration::ZERO,
+            counter: 0,
+            checked_at: now,
+            stalled_for: Duration::ZERO,
         }
     }
 
-    /// Returns for how long the counter has stood still. Must be called every [`CHECK_INTERVAL`]. If a call comes much
+    /// Returns for how long the counter hasn't advanced. Must be called every [`CHECK_INTERVAL`]. If a call comes much
     /// later, the process was suspended or got no processor time, so the counter couldn't change either.
-    fn look(&mut self, turns: u64, now: Instant) -> Duration {
-        let passed = now.duration_since(self.looked).min(2 * CHECK_INTERVAL);
-        self.looked = now;
-        if turns == self.turns {
-            self.lasts += passed;
+    fn check(&mut self, counter: u64, now: Instant) -> Duration {
+        let elapsed = now.duration_since(self.checked_at).min(2 * CHECK_INTERVAL);
+        self.checked_at = now;
+        if counter == self.counter {
+            self.stalled_for += elapsed;
         } else {
-            self.turns = turns;
-            self.lasts = Duration::ZERO;
+            self.counter = counter;
+            self.stalled_for = Duration::ZERO;
         }
-        self.lasts
+        self.stalled_for
     }
 }
 
 /// Monitors the API's threads until the node stops. Must run on Raft's threads.
 pub(super) async fn monitor(node: Node, fatal: Fatal) {
     let stop = node.stopping();
-    let mut stall = Stall::new(Instant::now());
-    let mut transferred = false;
+    let mut detector = StallDetector::new(Instant::now());
+    let mut has_transferred = false;
     loop {
-        let lasts = stall.look(node.proposer_turns(), Instant::now());
-        if lasts > EXIT_AFTER {
+        let stalled_for = detector.check(node.proposer_turns(), Instant::now());
+        if stalled_for > EXIT_AFTER {
             break;
         }
-        if lasts <= TRANSFER_AFTER {
-            transferred = false;
-        } else if !std::mem::replace(&mut transferred, true) {
+        if stalled_for <= TRANSFER_AFTER {
+            has_transferred = false;
+        } else if !std::mem::replace(&mut has_transferred, true) {
             tracing::error!("the API's threads are stuck: transferring the leadership");
             tokio::spawn({
                 let raft = node.raft().clone();
-                async move { raft.transfer_leadership(TRANSFER_MAX).await }
+                async move { raft.transfer_leadership(TRANSFER_TIMEOUT).await }
             });
         }
         tokio::select! {
@@ -87,12 +86,12 @@ mod tests {
 
     #[test]
     fn suspended_time_does_not_count_as_stall() {
-        let begin = Instant::now();
-        let at = |ms| begin + Duration::from_millis(ms);
-        let mut stall = Stall::new(begin);
-        assert_eq!(stall.look(1, at(100)), Duration::ZERO);
-        assert_eq!(stall.look(1, at(200)), Duration::from_millis(100));
-        assert_eq!(stall.look(1, at(60_000)), Duration::from_millis(300));
-        assert_eq!(stall.look(2, at(60_100)), Duration::ZERO);
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut detector = StallDetector::new(start);
+        assert_eq!(detector.check(1, at(100)), Duration::ZERO);
+        assert_eq!(detector.check(1, at(200)), Duration::from_millis(100));
+        assert_eq!(detector.check(1, at(60_000)), Duration::from_millis(300));
+        assert_eq!(detector.check(2, at(60_100)), Duration::ZERO);
     }
 }

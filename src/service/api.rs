@@ -5,113 +5,162 @@
 
 use std::{
     convert::Infallible,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
-use axum::Router;
+use axum::{BoxError, Router};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{self, BoxFuture, TryFutureExt as _};
 use http::{Request, Response};
-use http_body::Body as HttpBody;
-use tonic::{body::Body, server::NamedService as _};
+use tonic::{Code, Status, body::Body, server::NamedService as _, service::Routes};
+use tonic_health::{
+    ServingStatus::{NotServing, Serving},
+    pb::health_server::HealthServer,
+    server::{HealthReporter, HealthService},
+};
 use tower::{Service, ServiceExt as _};
 use tracing::Instrument as _;
 
 use super::{
-    HealthService, add_error_details, cluster::ClusterService, leases::LeasesService, read_timeout::with_read_timeout,
-    registry::RegistryService, running_router, waiting_router,
+    cluster::ClusterService, leases::LeasesService, read_timeout::with_read_timeout, registry::RegistryService, status,
 };
 use crate::{
     model::limits::MESSAGE_MAX_BYTES,
     node::Node,
-    wire::served::{cluster_server::ClusterServer, leases_server::LeasesServer, registry_server::RegistryServer},
+    wire::{
+        ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
+        served::{cluster_server::ClusterServer, leases_server::LeasesServer, registry_server::RegistryServer},
+    },
 };
 
-/// The services of the client port; cheap to clone.
-#[derive(Clone)]
-pub struct Api {
-    /// `None` until the node belongs to a cluster.
-    services: Option<Services>,
-    router: Router,
+const REGISTRY: &str = RegistryServer::<RegistryService>::NAME;
+const LEASES: &str = LeasesServer::<LeasesService>::NAME;
+const CLUSTER: &str = ClusterServer::<ClusterService>::NAME;
+
+/// The states of a node that the health service distinguishes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readiness {
+    /// The node can serve linearizable reads.
+    Ready,
+    /// The node is running, but has no quorum or no state yet.
+    NotReady,
+    /// The node is shutting down.
+    Stopping,
 }
 
+/// The services of the client port. Clones share their state.
 #[derive(Clone)]
+pub struct Api(Arc<Inner>);
+
+struct Inner {
+    services: OnceLock<Services>,
+    router: Router,
+    health: HealthReporter,
+}
+
 struct Services {
     registry: RegistryServer<RegistryService>,
     leases: LeasesServer<LeasesService>,
     cluster: ClusterServer<ClusterService>,
 }
 
-/// The future that returns the response to a request.
-pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-type Error = Box<dyn std::error::Error + Send + Sync>;
-
 impl Api {
-    /// Returns the services of a running node.
+    /// Creates a service for health, reflection and `http_routes`. API calls fail with `NOT_READY` until
+    /// [`Api::start`] is called.
     #[must_use]
-    pub fn new(node: Node, health: HealthService) -> Self {
-        let registry = RegistryServer::new(RegistryService::new(node.clone()))
-            .max_decoding_message_size(MESSAGE_MAX_BYTES)
-            .max_encoding_message_size(MESSAGE_MAX_BYTES);
-        let leases = LeasesServer::new(LeasesService::new(node.clone()))
-            .max_decoding_message_size(MESSAGE_MAX_BYTES)
-            .max_encoding_message_size(MESSAGE_MAX_BYTES);
-        let cluster = ClusterServer::new(ClusterService::new(node))
-            .max_decoding_message_size(MESSAGE_MAX_BYTES)
-            .max_encoding_message_size(MESSAGE_MAX_BYTES);
-        Self {
-            services: Some(Services {
-                registry,
-                leases,
-                cluster,
-            }),
-            router: running_router(health),
-        }
+    pub fn new(http_routes: Router) -> Self {
+        let health = HealthReporter::new();
+        let reflection = || {
+            tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(DESCRIPTOR_SET)
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+        };
+        let routes = Routes::new(HealthServer::new(HealthService::from_health_reporter(health.clone())))
+            .add_service(reflection().build_v1().expect("generated descriptors are valid"))
+            // Older versions of grpcurl use v1alpha.
+            .add_service(reflection().build_v1alpha().expect("generated descriptors are valid"));
+        Self(Arc::new(Inner {
+            services: OnceLock::new(),
+            router: routes.into_axum_router().merge(http_routes),
+            health,
+        }))
     }
 
-    /// Returns the services of a node that has no cluster yet. API calls fail with `NOT_READY`.
-    #[must_use]
-    pub fn waiting(health: HealthService) -> Self {
-        Self {
-            services: None,
-            router: waiting_router(health),
-        }
+    /// Passes all further API calls to `node`, including calls on connections that are already open.
+    pub fn start(&self, node: Node) {
+        self.0.services.get_or_init(|| Services {
+            registry: RegistryServer::new(RegistryService::new(node.clone()))
+                .max_decoding_message_size(MESSAGE_MAX_BYTES)
+                .max_encoding_message_size(MESSAGE_MAX_BYTES),
+            leases: LeasesServer::new(LeasesService::new(node.clone()))
+                .max_decoding_message_size(MESSAGE_MAX_BYTES)
+                .max_encoding_message_size(MESSAGE_MAX_BYTES),
+            cluster: ClusterServer::new(ClusterService::new(node))
+                .max_decoding_message_size(MESSAGE_MAX_BYTES)
+                .max_encoding_message_size(MESSAGE_MAX_BYTES),
+        });
     }
 
-    /// Adds other routes to the port.
-    #[must_use]
-    pub fn and(self, others: Router) -> Self {
-        Self {
-            router: self.router.merge(others),
-            ..self
+    /// Sets the statuses that `grpc.health.v1` reports.
+    pub async fn set_readiness(&self, readiness: Readiness) {
+        let (live, ready) = match readiness {
+            Readiness::Ready => (Serving, Serving),
+            Readiness::NotReady => (Serving, NotServing),
+            Readiness::Stopping => (NotServing, NotServing),
+        };
+        // The empty name stands for the whole process. The Cluster service also works without a quorum.
+        for (service, status) in [("", live), (CLUSTER, live), (REGISTRY, ready), (LEASES, ready)] {
+            self.0.health.set_service_status(service, status).await;
         }
     }
+}
 
-    /// Handles a request.
-    pub fn answer<B>(&self, request: Request<B>) -> ResponseFuture
-    where
-        B: HttpBody<Data = Bytes, Error: Into<Error>> + Send + Unpin + 'static,
-    {
+impl<B> Service<Request<B>> for Api
+where
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
         let span = tracing::debug_span!("call", path = request.uri().path());
-        let service = service_of(request.uri().path());
-        let response = match &self.services {
-            Some(services) if service == RegistryServer::<RegistryService>::NAME => {
-                services.registry.clone().call(with_read_timeout(request))
-            }
-            Some(services) if service == LeasesServer::<LeasesService>::NAME => {
-                services.leases.clone().call(with_read_timeout(request))
-            }
-            Some(services) if service == ClusterServer::<ClusterService>::NAME => {
-                services.cluster.clone().call(with_read_timeout(request))
-            }
+        let request = with_read_timeout(request);
+        let response: Self::Future = match (service_of(request.uri().path()), self.0.services.get()) {
+            (REGISTRY, Some(services)) => services.registry.clone().call(request),
+            (LEASES, Some(services)) => services.leases.clone().call(request),
+            (CLUSTER, Some(services)) => services.cluster.clone().call(request),
+            (REGISTRY | LEASES | CLUSTER, None) => Box::pin(future::ok(not_ready())),
             _ => {
-                let others = self.router.clone();
-                return Box::pin(async move {
-                    Ok(others.oneshot(request.map(axum::body::Body::new)).await?.map(Body::new))
-                });
+                let response = self.0.router.clone().oneshot(request.map(axum::body::Body::new));
+                Box::pin(response.map_ok(|response| response.map(Body::new)))
             }
         };
-        Box::pin(async move { Ok(add_error_details(response.await?)) }.instrument(span))
+        Box::pin(response.map_ok(add_error_details).instrument(span))
+    }
+}
+
+fn not_ready() -> Response<Body> {
+    let problem = "this node is starting: it is reading its log or waiting for the other nodes of its cluster";
+    let mut error = ApiError::new(Reason::NotReady, problem);
+    // The caller of a write must know that it was not applied.
+    error.outcome = Some(WriteOutcome::NotApplied);
+    error.into_status().into_http()
+}
+
+/// Adds error details to the responses with which tonic rejects requests that are too long or not valid protobuf. The
+/// errors of Roster's own handlers always have details.
+fn add_error_details(response: Response<Body>) -> Response<Body> {
+    match Status::from_header_map(response.headers()) {
+        Some(status) if matches!(status.code(), Code::OutOfRange | Code::Internal) && status.details().is_empty() => {
+            status::unreadable_request(status.message()).into_http()
+        }
+        _ => response,
     }
 }
 
@@ -121,43 +170,58 @@ fn service_of(path: &str) -> &str {
     service.map_or("", |(service, _method)| service)
 }
 
-impl<B> Service<Request<B>> for Api
-where
-    B: HttpBody<Data = Bytes, Error: Into<Error>> + Send + Unpin + 'static,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<B>) -> ResponseFuture {
-        self.answer(request)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn service_is_first_part_of_path() {
-        assert_eq!(
-            service_of("/roster.v1.Registry/List"),
-            RegistryServer::<RegistryService>::NAME
-        );
-        assert_eq!(
-            service_of("/roster.v1.Leases/KeepAlive"),
-            LeasesServer::<LeasesService>::NAME
-        );
-        assert_eq!(
-            service_of("/roster.v1.Cluster/ListMembers"),
-            ClusterServer::<ClusterService>::NAME
-        );
+        assert_eq!(service_of("/roster.v1.Registry/List"), REGISTRY);
+        assert_eq!(service_of("/roster.v1.Leases/KeepAlive"), LEASES);
+        assert_eq!(service_of("/roster.v1.Cluster/ListMembers"), CLUSTER);
         for path in ["", "/", "/livez", "roster.v1.Registry/List"] {
             assert_eq!(service_of(path), "", "{path}");
         }
+    }
+
+    async fn call(path: &str) -> Status {
+        let request = Request::post(path)
+            .header("content-type", "application/grpc")
+            .body(Body::empty());
+        let response = Api::new(Router::new()).oneshot(request.unwrap()).await.unwrap();
+        Status::from_header_map(response.headers()).unwrap_or_else(|| Status::ok(""))
+    }
+
+    #[tokio::test]
+    async fn node_without_cluster_is_not_ready() {
+        for path in [
+            "/roster.v1.Registry/List",
+            "/roster.v1.Leases/KeepAlive",
+            "/roster.v1.Cluster/ListMembers",
+        ] {
+            let detail = ApiError::from_status(&call(path).await).unwrap();
+            assert_eq!(detail.reason, Reason::NotReady);
+            assert_eq!(detail.outcome, Some(WriteOutcome::NotApplied));
+            assert!(detail.retry_after.is_some());
+        }
+        assert_eq!(call("/roster.v2.Registry/List").await.code(), Code::Unimplemented);
+    }
+
+    #[tokio::test]
+    async fn invalid_protobuf_returns_error_details() {
+        let detail = ApiError::from_status(&call("/grpc.health.v1.Health/Check").await);
+        assert_eq!(
+            detail.map(|detail| detail.reason),
+            Some(Reason::InvalidField),
+            "an empty body isn't a valid message"
+        );
+    }
+
+    #[test]
+    fn error_with_details_stays_unchanged() {
+        let status = ApiError::new(Reason::RevisionInFuture, "beyond").into_status();
+        let response = add_error_details(status.into_http::<Body>());
+        let status = Status::from_header_map(response.headers()).unwrap();
+        assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::RevisionInFuture);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The handler of a unary call runs when the whole message has arrived. Without a timeout, a client that sends the
 //! message byte by byte could keep its stream and the received bytes for as long as it likes. Streaming requests have
-//! no timeout: their handlers limit what a stream may hold.
+//! no timeout: their handlers limit the memory of each stream.
 
 use std::{
     pin::Pin,
@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use http::Request;
 use http_body::{Body, Frame, SizeHint};
-use tokio::time::Sleep;
+use tokio::time::{Sleep, sleep};
 
 use super::status::unreadable_request;
 
@@ -23,7 +23,7 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The methods with streaming requests, which have no timeout.
-const STREAMS: &[&str] = &[
+const STREAMING_METHODS: &[&str] = &[
     "/roster.v1.Registry/WatchMany",
     "/roster.v1.Leases/KeepAlive",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
@@ -32,11 +32,11 @@ const STREAMS: &[&str] = &[
 
 /// Adds the timeout to a request. If a unary call's message isn't complete in time, reading it returns an error.
 pub(super) fn with_read_timeout<B>(request: Request<B>) -> Request<TimedBody<B>> {
-    let is_stream = STREAMS.contains(&request.uri().path());
+    let is_stream = STREAMING_METHODS.contains(&request.uri().path());
     request.map(|body| TimedBody {
         body,
         is_stream,
-        until: None,
+        timer: None,
     })
 }
 
@@ -45,7 +45,7 @@ pub(super) struct TimedBody<B> {
     body: B,
     is_stream: bool,
     /// The timer. It starts when the body first has to wait, because most messages are available immediately.
-    until: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<B> Body for TimedBody<B>
@@ -56,23 +56,14 @@ where
     type Error = Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let this = &mut *self;
-        if this.is_stream {
-            return poll(&mut this.body, cx);
-        }
-        // Check the timer first, because bytes that trickle in must not extend the timeout.
-        let is_late = this
-            .until
-            .as_mut()
-            .is_some_and(|until| until.as_mut().poll(cx).is_ready());
-        if !is_late && let Poll::Ready(frame) = poll(&mut this.body, cx) {
-            return Poll::Ready(frame);
-        }
-        let until = this
-            .until
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep(READ_TIMEOUT)));
-        if !is_late {
-            ready!(until.as_mut().poll(cx));
+        // Check the deadline first, because bytes that trickle in must not extend the timeout.
+        if !self.timer.as_ref().is_some_and(|timer| timer.is_elapsed()) {
+            let frame = Pin::new(&mut self.body).poll_frame(cx).map_err(Into::into);
+            if frame.is_ready() || self.is_stream {
+                return frame;
+            }
+            let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(READ_TIMEOUT)));
+            ready!(timer.as_mut().poll(cx));
         }
         let problem = format!("incomplete after {} s", READ_TIMEOUT.as_secs());
         Poll::Ready(Some(Err(unreadable_request(&problem).into())))
@@ -85,14 +76,6 @@ where
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
     }
-}
-
-fn poll<B>(body: &mut B, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>>
-where
-    B: Body<Data = Bytes, Error: Into<Error>> + Unpin,
-{
-    let frame = ready!(Pin::new(body).poll_frame(cx));
-    Poll::Ready(frame.map(|frame| frame.map_err(Into::into)))
 }
 
 #[cfg(test)]
@@ -108,7 +91,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        service::{Api, health},
+        service::Api,
         wire::{ApiError, DESCRIPTOR_SET, Reason},
     };
 
@@ -122,12 +105,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn incomplete_message_times_out() {
-        let (_reporter, health) = health();
         let request = Request::post("/grpc.health.v1.Health/Check").header("content-type", "application/grpc");
         let body = Body::from_stream(stream::pending::<Result<Bytes, Infallible>>());
-        let began = Instant::now();
-        let response = Api::waiting(health).oneshot(request.body(body).unwrap()).await.unwrap();
-        assert_eq!(began.elapsed().as_secs(), READ_TIMEOUT.as_secs());
+        let started_at = Instant::now();
+        let response = Api::new(axum::Router::new())
+            .oneshot(request.body(body).unwrap())
+            .await
+            .unwrap();
+        assert_eq!(started_at.elapsed().as_secs(), READ_TIMEOUT.as_secs());
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::InvalidField);
@@ -135,17 +120,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_bytes_do_not_extend_timeout() {
-        for (path, ends) in [
+        for (path, times_out) in [
             ("/roster.v1.Registry/List", true),
             ("/roster.v1.Leases/KeepAlive", false),
         ] {
             let request = Request::post(path).body(trickle()).unwrap();
             let mut frames = Body::new(with_read_timeout(request).into_body()).into_data_stream();
-            let mut came = 0;
-            while came < 100 && frames.next().await.is_some_and(|frame| frame.is_ok()) {
-                came += 1;
+            let mut count = 0;
+            while count < 100 && frames.next().await.is_some_and(|frame| frame.is_ok()) {
+                count += 1;
             }
-            assert_eq!(came < 20, ends, "{path}: {came} bytes");
+            assert_eq!(count < 20, times_out, "{path}: {count} bytes");
         }
     }
 
@@ -159,11 +144,14 @@ mod tests {
             .map(|method| format!("/{}/{}", method.parent_service().full_name(), method.name()))
             .collect();
         streams.sort_unstable();
-        let mut known: Vec<_> = STREAMS.iter().filter(|path| path.starts_with("/roster.")).collect();
-        known.sort_unstable();
+        let mut expected: Vec<_> = STREAMING_METHODS
+            .iter()
+            .filter(|path| path.starts_with("/roster."))
+            .collect();
+        expected.sort_unstable();
         assert_eq!(
             streams.iter().map(String::as_str).collect::<Vec<_>>(),
-            known.into_iter().copied().collect::<Vec<_>>()
+            expected.into_iter().copied().collect::<Vec<_>>()
         );
     }
 }

@@ -1,37 +1,50 @@
-//! The data directory of a node: its lock, permissions and identity.
+//! The data directory of a node: its lock, permissions, identity and reserve.
+//!
+//! The reserve is a preallocated file. If other programs fill the disk, the node deletes the reserve, so that it can
+//! still write votes, renewals and removals.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
     io::{self, Read, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
 };
 
-use rustix::fs::{Access, FlockOperation};
+use parking_lot::Mutex;
+use rustix::fs::{Access, FallocateFlags, FlockOperation};
 
 use super::{
     durable,
-    error::{Corruption, OpenError, StorageError},
-    identity::{self, Identity, Unreadable},
-    reserve::RESERVE,
+    error::{Context as _, OpenError, StorageError},
+    identity::Identity,
 };
 
 const LOCK: &str = "lock";
 const IDENTITY: &str = "identity";
-/// The maximum length of the process id that is read from the lock file, in bytes.
-const HOLDER_MAX_BYTES: u64 = 20;
+const RESERVE: &str = "reserve";
+pub(super) const LOG: &str = "log";
+pub(super) const LOG_FORMAT: &str = "log-format";
+pub(super) const SNAPSHOTS: &str = "snapshots";
+const FILE_NAMES: [&str; 6] = [LOCK, IDENTITY, RESERVE, LOG, LOG_FORMAT, SNAPSHOTS];
+
+/// The maximum number of bytes that are read from the lock file.
+const PID_MAX_BYTES: u64 = 20;
+/// The size of the reserve, which is enough for hours of renewals.
+const RESERVE_BYTES: u64 = 32 << 20;
+/// The space that must remain free after allocating the reserve. Otherwise, the reserve alone could fill a small disk.
+const MIN_FREE_BYTES: u64 = 128 << 20;
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.
 #[derive(Clone, Debug)]
-pub struct DataDir {
-    inner: Arc<Inner>,
-}
+pub struct DataDir(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     path: PathBuf,
     identity: OnceLock<Identity>,
+    /// Serializes the calls of `save_identity`.
+    identity_lock: Mutex<()>,
     /// The lock file. Dropping it releases the lock.
     _lock: File,
 }
@@ -43,38 +56,43 @@ impl DataDir {
     /// The directory can't be used, another process uses it, or its identity is damaged. The message names the path and
     /// a remedy.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
-        let path = std::path::absolute(path).map_err(|error| OpenError::io(path, "resolve", error))?;
-        create(&path)?;
+        let path = std::path::absolute(path).context("resolve", path)?;
+        create_directory(&path)?;
         let lock = lock(&path)?;
-        let writable = rustix::fs::access(&path, Access::WRITE_OK | Access::EXEC_OK | Access::READ_OK);
-        writable.map_err(|error| OpenError::io(&path, "write to", error.into()))?;
-        let partial = path.join(format!("{IDENTITY}.{}", durable::PARTIAL));
-        durable::remove_if_exists(&partial).map_err(|error| OpenError::io(&partial, "remove", error))?;
-        restrict_permissions(&path)?;
-
-        let identity = OnceLock::new();
-        if let Some(found) = read_identity(&path.join(IDENTITY))? {
-            identity.set(found).expect("the cell is still empty");
+        rustix::fs::access(&path, Access::WRITE_OK | Access::EXEC_OK | Access::READ_OK).context("write to", &path)?;
+        for name in [IDENTITY, LOG_FORMAT] {
+            let partial = path.join(name).with_extension(durable::PARTIAL);
+            durable::remove_if_exists(&partial).context("remove", &partial)?;
         }
-        Ok(Self {
-            inner: Arc::new(Inner {
-                path,
-                identity,
-                _lock: lock,
-            }),
-        })
+        restrict_permissions(&path)?;
+        let identity_path = path.join(IDENTITY);
+        let identity = match durable::read_if_exists(&identity_path)? {
+            Some(text) => Identity::from_text(&identity_path, &text)?.into(),
+            None => OnceLock::new(),
+        };
+        Ok(Self(Arc::new(Inner {
+            path,
+            identity,
+            identity_lock: Mutex::new(()),
+            _lock: lock,
+        })))
+    }
+
+    /// Returns whether the directory at `path` has an identity file, without opening or locking the directory.
+    pub(crate) fn has_identity(path: &Path) -> bool {
+        path.join(IDENTITY).exists()
     }
 
     /// Returns the absolute path.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.inner.path
+        &self.0.path
     }
 
     /// Returns the node and cluster that the directory belongs to, or `None` before [`DataDir::save_identity`].
     #[must_use]
     pub fn identity(&self) -> Option<&Identity> {
-        self.inner.identity.get()
+        self.0.identity.get()
     }
 
     /// Stores the identity durably. It can't be changed later, and saving the same identity again does nothing. Blocks
@@ -84,18 +102,16 @@ impl DataDir {
     /// [`StorageError::Misused`] if the directory has another identity; [`StorageError::Failed`] if it can't be
     /// written.
     pub fn save_identity(&self, identity: &Identity) -> Result<(), StorageError> {
+        let _guard = self.0.identity_lock.lock();
         match self.identity() {
-            Some(present) if present == identity => return Ok(()),
+            Some(current) if current == identity => return Ok(()),
             Some(_) => return Err(StorageError::Misused("the data directory already has another identity")),
             None => {}
         }
-        durable::write_atomically(&self.inner.path, IDENTITY, identity.to_text().as_bytes())
-            .map_err(|error| StorageError::io(&self.inner.path.join(IDENTITY), "write", error))?;
-        if self.inner.identity.get_or_init(|| identity.clone()) == identity {
-            Ok(())
-        } else {
-            Err(StorageError::Misused("two identities were saved at the same time"))
-        }
+        durable::write_atomically(&self.0.path, IDENTITY, identity.to_text().as_bytes())
+            .map_err(|error| StorageError::failed("write", &self.0.path.join(IDENTITY), error))?;
+        self.0.identity.get_or_init(|| identity.clone());
+        Ok(())
     }
 
     /// Returns the free space that this process can use, in bytes, without the reserve.
@@ -103,74 +119,83 @@ impl DataDir {
     /// # Errors
     /// The file system can't report its free space.
     pub fn free_bytes(&self) -> io::Result<u64> {
-        let stat = rustix::fs::statvfs(&self.inner.path)?;
+        let stat = rustix::fs::statvfs(&self.0.path)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
+
+    /// Returns the size of the reserve in bytes, or 0 if there is no reserve.
+    #[must_use]
+    pub fn reserve_bytes(&self) -> u64 {
+        fs::metadata(self.path().join(RESERVE)).map_or(0, |metadata| metadata.blocks() * 512)
+    }
+
+    /// Allocates the reserve if it doesn't exist and the disk has plenty of space. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// The allocation failed, or the file system doesn't support `fallocate`.
+    pub fn allocate_reserve(&self) -> io::Result<()> {
+        if self.reserve_bytes() >= RESERVE_BYTES || self.free_bytes()? < RESERVE_BYTES + MIN_FREE_BYTES {
+            return Ok(());
+        }
+        let path = self.path().join(RESERVE);
+        durable::remove_if_exists(&path)?;
+        let file = durable::create_private(&path)?;
+        rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)
+            .or_else(|error| durable::remove_if_exists(&path).and(Err(error.into())))
+    }
+
+    pub(super) fn release_reserve(&self) {
+        if let Err(error) = durable::remove_if_exists(&self.path().join(RESERVE)) {
+            tracing::warn!(%error, "could not delete the reserve file");
+        }
+    }
 }
 
-fn create(path: &Path) -> Result<(), OpenError> {
+/// Creates a directory with mode 0700 durably, unless it exists.
+pub(super) fn create_directory(path: &Path) -> Result<(), OpenError> {
     match fs::metadata(path) {
-        Ok(found) if found.is_dir() => return Ok(()),
+        Ok(metadata) if metadata.is_dir() => return Ok(()),
         Ok(_) => return Err(OpenError::NotADirectory { path: path.to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(OpenError::io(path, "access", error)),
+        Err(error) => return Err(error).context("access", path),
     }
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|error| OpenError::io(path, "create", error))?;
-    // The new directory is durable only after its parent has been synced.
-    match path.parent() {
-        Some(parent) => durable::sync_directory(parent).map_err(|error| OpenError::io(parent, "sync", error)),
-        None => Ok(()),
-    }
+    let result = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    result.context("create", path)?;
+    let parent = path.parent().unwrap_or(path);
+    durable::sync_directory(parent).context("sync", parent)
 }
 
-fn lock(path: &Path) -> Result<File, OpenError> {
-    let file = path.join(LOCK);
+fn lock(directory: &Path) -> Result<File, OpenError> {
+    let path = directory.join(LOCK);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
-    let mut lock = options
-        .open(&file)
-        .map_err(|error| OpenError::io(&file, "write to", error))?;
-    match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => {}
-        Err(rustix::io::Errno::WOULDBLOCK) => {
-            return Err(OpenError::InUse {
-                path: path.to_owned(),
-                holder: holder(&lock),
-            });
-        }
-        Err(error) => return Err(OpenError::io(&file, "lock", error.into())),
+    let mut file = options.open(&path).context("write to", &path)?;
+    let result = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive);
+    if result == Err(rustix::io::Errno::WOULDBLOCK) {
+        let pid = io::read_to_string(file.take(PID_MAX_BYTES)).unwrap_or_default();
+        return Err(OpenError::InUse {
+            path: directory.to_owned(),
+            pid: pid.parse().ok(),
+        });
     }
-    match lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id())) {
-        // The process id is only informative. The log frees space for itself by deleting the reserve.
-        Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(lock),
-        named => named
-            .map(|()| lock)
-            .map_err(|error| OpenError::io(&file, "write to", error)),
+    result.context("lock", &path)?;
+    match file.set_len(0).and_then(|()| write!(file, "{}", std::process::id())) {
+        // Only error messages use the process id, so a full disk need not prevent the start.
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(file),
+        result => result.map(|()| file).context("write to", &path),
     }
-}
-
-/// Returns the process id in the lock file. It is used for an error message only.
-fn holder(lock: &File) -> Option<u32> {
-    let mut text = String::new();
-    lock.take(HOLDER_MAX_BYTES).read_to_string(&mut text).ok()?;
-    text.parse().ok()
 }
 
 /// Revokes the permissions of other users. A directory with unknown files is left as it is, because it may be a home
 /// directory, for example.
 fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
-    let mode = fs::metadata(path)
-        .map_err(|error| OpenError::io(path, "access", error))?
-        .permissions()
-        .mode();
+    let mode = fs::metadata(path).context("access", path)?.permissions().mode();
     if mode & 0o077 == 0 {
         return Ok(());
     }
-    for entry in fs::read_dir(path).map_err(|error| OpenError::io(path, "list", error))? {
-        let name = entry.map_err(|error| OpenError::io(path, "list", error))?.file_name();
-        let ours = [LOCK, IDENTITY, "log-format", "log", "snapshots", RESERVE];
-        if !ours.iter().any(|known| name == *known) {
+    for entry in fs::read_dir(path).context("list", path)? {
+        let name = entry.context("list", path)?.file_name();
+        if !FILE_NAMES.iter().any(|file_name| name == *file_name) {
             tracing::warn!(path = %path.display(), "other users can access the data directory: its mode was not changed because it contains unknown files");
             return Ok(());
         }
@@ -180,25 +205,6 @@ fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
             tracing::warn!(path = %path.display(), "other users can access the data directory: its mode can't be changed because another user owns it");
             Ok(())
         }
-        result => result.map_err(|error| OpenError::io(path, "change the mode of", error)),
-    }
-}
-
-fn read_identity(path: &Path) -> Result<Option<Identity>, OpenError> {
-    let text = match fs::read(path) {
-        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(OpenError::io(path, "read", error)),
-    };
-    match Identity::from_text(&text) {
-        Ok(identity) => Ok(Some(identity)),
-        Err(Unreadable::Newer(found)) => Err(OpenError::Newer {
-            path: path.to_owned(),
-            found,
-            known: identity::FORMAT,
-        }),
-        Err(Unreadable::Damaged(problem)) => {
-            Err(OpenError::Corrupt(Corruption::new(path.display().to_string(), problem)))
-        }
+        result => result.context("change the mode of", path),
     }
 }

@@ -4,7 +4,6 @@
 //! moves them to the lowest level without rewriting them, and deletes whole files after a purge.
 
 use std::{
-    error::Error,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -14,12 +13,12 @@ use bytes::Bytes;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
     DBRecoveryMode, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions,
-    statistics::{StatsLevel, Ticker},
 };
 
 use super::{
-    error::{Corruption, OpenError, StorageError, says_disk_full},
-    record::{self, Marker, Record, START_KEY},
+    error::{Context as _, Corruption, OpenError, StorageError, is_disk_full_message},
+    record::{self, Record, START_KEY},
+    wal,
 };
 
 const LOG: &str = "log";
@@ -38,35 +37,23 @@ const INFO_LOGS_MAX: usize = 4;
 const MANIFEST_MAX_BYTES: usize = 4 << 20;
 /// The interval at which table files are synced while they are written. A single large sync at the end would delay the
 /// syncs of the log.
-const TABLE_SYNC_EVERY_BYTES: u64 = 1 << 20;
+const TABLE_BYTES_PER_SYNC: u64 = 1 << 20;
 
 /// An open database.
 pub(super) struct Database {
     db: DB,
-    /// Gives access to the statistics.
-    options: Options,
     path: PathBuf,
 }
 
-/// The values that are stored beside the log records.
-#[derive(Debug, Default)]
-pub(super) struct Markers {
-    /// The values in the order of [`Marker::ALL`].
-    pub(super) values: [Option<Bytes>; 4],
-    /// The index at which the log starts.
-    pub(super) start: u64,
-}
-
-/// Writes that take effect atomically.
+/// A set of writes that take effect atomically.
 pub(super) struct Batch<'a> {
     batch: WriteBatch,
     log: &'a ColumnFamily,
-    value: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-fn options(write_buffer_bytes: usize) -> Options {
+fn database_options(write_buffer_bytes: usize) -> Options {
     let mut options = Options::default();
-    options.create_if_missing(true);
     options.create_missing_column_families(true);
 
     // The default mode, point-in-time, mistakes a flipped bit in the middle for the end of the log, and silently drops
@@ -81,26 +68,20 @@ fn options(write_buffer_bytes: usize) -> Options {
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_max_background_jobs(2);
 
-    let buffer = u64::try_from(write_buffer_bytes).unwrap_or(u64::MAX);
     // Unflushed markers would keep all old write-ahead logs alive. Above this size, RocksDB flushes the markers.
-    options.set_max_total_wal_size(buffer.saturating_mul(WAL_MAX_BUFFERS));
-    options.set_bytes_per_sync(TABLE_SYNC_EVERY_BYTES);
+    options.set_max_total_wal_size(write_buffer_bytes as u64 * WAL_MAX_BUFFERS);
+    options.set_bytes_per_sync(TABLE_BYTES_PER_SYNC);
     options.set_max_manifest_file_size(MANIFEST_MAX_BYTES);
 
     options.set_max_log_file_size(INFO_LOG_MAX_BYTES);
     options.set_keep_log_file_num(INFO_LOGS_MAX);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
-    // Needed to count the syncs that RocksDB has really performed.
-    options.enable_statistics();
-    options.set_statistics_level(StatsLevel::ExceptHistogramOrTimers);
-
-    table_options(&mut options, write_buffer_bytes);
     options
 }
 
-/// Sets the options of one column family.
-fn table_options(options: &mut Options, write_buffer_bytes: usize) {
+fn column_family(name: &str, write_buffer_bytes: usize) -> ColumnFamilyDescriptor {
+    let mut options = Options::default();
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     table.set_block_size(32 << 10);
@@ -110,85 +91,81 @@ fn table_options(options: &mut Options, write_buffer_bytes: usize) {
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(3);
     // A flush creates one table file, so that a purge can delete it as a whole.
-    options.set_target_file_size_base(u64::try_from(write_buffer_bytes).unwrap_or(u64::MAX));
+    options.set_target_file_size_base(write_buffer_bytes as u64);
+    ColumnFamilyDescriptor::new(name, options)
+}
+
+/// Turns off the performance counters that RocksDB updates for each key comparison on the calling thread.
+pub(super) fn disable_perf_counters() {
+    rocksdb::perf::set_perf_stats(rocksdb::PerfStatsLevel::Disable);
 }
 
 impl Database {
-    /// Opens the database in a directory. If there is none, creates it unless `must_exist` is set. `torn` is the
-    /// location of the write-ahead log's torn tail. The error includes this location if RocksDB rejects the log.
-    pub(super) fn open(
-        path: &Path,
-        write_buffer_bytes: usize,
-        must_exist: bool,
-        torn: Option<&str>,
-    ) -> Result<Self, OpenError> {
-        let mut options = options(write_buffer_bytes);
+    /// Checks the write-ahead logs and opens the database. Creates a missing database unless `must_exist` is set.
+    pub(super) fn open(path: &Path, write_buffer_bytes: usize, must_exist: bool) -> Result<Self, OpenError> {
+        if must_exist && !path.join("CURRENT").try_exists().context("access", path)? {
+            return Err(OpenError::corrupt(
+                path.display(),
+                "the log is missing, although this node had one",
+            ));
+        }
+        let torn_tail = wal::verify(path, must_exist)?;
+        let mut options = database_options(write_buffer_bytes);
         options.create_if_missing(!must_exist);
-        let mut log = Options::default();
-        table_options(&mut log, write_buffer_bytes);
-        let mut markers = Options::default();
-        table_options(&mut markers, MARKERS_BUFFER_BYTES);
         let families = [
-            ColumnFamilyDescriptor::new(MARKERS, markers),
-            ColumnFamilyDescriptor::new(LOG, log),
+            column_family(MARKERS, MARKERS_BUFFER_BYTES),
+            column_family(LOG, write_buffer_bytes),
         ];
-        match DB::open_cf_descriptors(&options, path, families) {
-            Ok(db) => Ok(Self {
-                db,
-                options,
-                path: path.to_owned(),
-            }),
-            Err(error) => Err(open_error(path, &error, torn)),
+        let path = path.to_owned();
+        match DB::open_cf_descriptors(&options, &path, families) {
+            Ok(db) => Ok(Self { db, path }),
+            Err(error) => Err(open_error(path, error, torn_tail)),
         }
     }
 
-    pub(super) fn markers(&self) -> Result<Markers, StorageError> {
-        let mut markers = Markers::default();
-        for marker in Marker::ALL {
-            markers.values[marker.position()] = self.marker(marker.key())?;
-        }
-        if let Some(start) = self.marker(START_KEY)? {
-            let start = record::log_index(&start);
-            markers.start = start.ok_or_else(|| self.corrupt_marker(START_KEY, "invalid log index"))?;
-        }
-        Ok(markers)
+    /// Returns the index at which the log starts.
+    pub(super) fn start(&self) -> Result<u64, StorageError> {
+        let Some(value) = self.marker(START_KEY)? else {
+            return Ok(0);
+        };
+        record::log_index(&value).ok_or_else(|| self.corrupt_marker(START_KEY, "invalid log index"))
     }
 
-    fn marker(&self, key: [u8; 1]) -> Result<Option<Bytes>, StorageError> {
-        let value = self.db.get(key).map_err(|error| self.failed("read from", error))?;
-        let decoded = value
-            .map(|value| record::decode(&key, &value).map(Bytes::copy_from_slice))
-            .transpose();
-        decoded.map_err(|problem| self.corrupt_marker(key, problem))
+    pub(super) fn marker(&self, key: [u8; 1]) -> Result<Option<Bytes>, StorageError> {
+        let Some(value) = self.db.get(key).map_err(|error| self.error("read from", error))? else {
+            return Ok(None);
+        };
+        let bytes = record::decode(&key, &value).map_err(|problem| self.corrupt_marker(key, problem))?;
+        Ok(Some(Bytes::copy_from_slice(bytes)))
     }
 
     fn corrupt_marker(&self, key: [u8; 1], problem: &'static str) -> StorageError {
-        let place = format!("{}, marker '{}'", self.path.display(), key.escape_ascii());
-        StorageError::Corrupt(Corruption::new(place, problem))
+        let location = format!("{}, marker '{}'", self.path.display(), key.escape_ascii());
+        StorageError::Corrupt(Corruption::new(location, problem))
     }
 
-    /// Returns a reader for the records in `range` as they are now. Later writes and purges don't affect it. It doesn't
-    /// touch records below the range, where it might have to skip deleted ones.
-    pub(super) fn records(&self, range: Range<u64>) -> Records<'_> {
+    /// Returns a reader for a point-in-time view of the records in `range`.
+    pub(super) fn records(&self, range: Range<u64>) -> RecordReader<'_> {
         let mut options = ReadOptions::default();
+        // Without a lower bound, the iterator would have to skip deleted records.
         options.set_iterate_lower_bound(record::log_key(range.start));
         options.set_iterate_upper_bound(record::log_key(range.end));
         options.set_readahead_size(READ_AHEAD_BYTES);
         options.fill_cache(false);
-        Records {
-            rows: self.db.raw_iterator_cf_opt(self.log(), options),
+        RecordReader {
+            iterator: self.db.raw_iterator_cf_opt(self.log(), options),
             database: self,
-            expected: range.start,
-            started: false,
+            next_index: range.start,
+            is_positioned: false,
         }
     }
 
     /// Returns the index of the first record on disk, whether it was purged or not.
     pub(super) fn first_on_disk(&self) -> Result<Option<u64>, StorageError> {
-        let mut rows = self.db.raw_iterator_cf(self.log());
-        rows.seek_to_first();
-        rows.status().map_err(|error| self.failed("read from", error))?;
-        Ok(rows.key().and_then(record::log_index))
+        let mut iterator = self.db.raw_iterator_cf(self.log());
+        iterator.seek_to_first();
+        iterator.status().map_err(|error| self.error("read from", error))?;
+        Ok(iterator.key().and_then(record::log_index))
     }
 
     /// Returns an empty batch with a capacity of `bytes`.
@@ -196,7 +173,7 @@ impl Database {
         Batch {
             batch: WriteBatch::with_capacity_bytes(bytes),
             log: self.log(),
-            value: Vec::new(),
+            buffer: Vec::new(),
         }
     }
 
@@ -204,151 +181,120 @@ impl Database {
     pub(super) fn write(&self, batch: Batch<'_>, sync: bool) -> Result<(), StorageError> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
-        let written = self.db.write_opt(batch.batch, &options);
-        written.map_err(|error| self.failed("write to", error))
+        let result = self.db.write_opt(batch.batch, &options);
+        result.map_err(|error| self.error("write to", error))
     }
 
     /// Deletes the files that contain only records before `end`. The purge of these records must be durable.
     pub(super) fn delete_files_before(&self, end: u64) -> Result<(), StorageError> {
-        let deleted = self
+        let result = self
             .db
             .delete_file_in_range_cf(self.log(), record::log_key(0), record::log_key(end));
-        deleted.map_err(|error| self.failed("delete purged files in", error))
-    }
-
-    /// Returns the number of syncs of the write-ahead log since the database was opened.
-    pub(super) fn sync_count(&self) -> u64 {
-        self.options.get_ticker_count(Ticker::WalFileSynced)
+        result.map_err(|error| self.error("delete purged files in", error))
     }
 
     /// Cancels flushes and compactions, and waits until they have stopped.
-    pub(super) fn stop(&self) {
+    pub(super) fn stop_background_work(&self) {
         self.db.cancel_all_background_work(true);
     }
 
     fn log(&self) -> &ColumnFamily {
-        self.db
-            .cf_handle(LOG)
-            .expect("opening the database creates this column family")
+        self.db.cf_handle(LOG).expect("`open` creates the column family")
     }
 
-    fn failed(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
-        if error.kind() == ErrorKind::Corruption {
-            return StorageError::Corrupt(Corruption::new(self.path.display().to_string(), error.into_string()));
-        }
-        StorageError::Failed {
-            path: self.path.clone(),
-            action,
-            source: Arc::new(error),
+    fn error(&self, action: &'static str, error: rocksdb::Error) -> StorageError {
+        match error.kind() {
+            ErrorKind::Corruption => StorageError::Corrupt(Corruption::new(self.path.display(), error)),
+            _ => StorageError::failed(action, &self.path, error),
         }
     }
 }
 
-fn open_error(path: &Path, error: &rocksdb::Error, torn: Option<&str>) -> OpenError {
+/// Classifies an error from opening the database. RocksDB doesn't report where a write-ahead log is corrupt, so the
+/// error names the location of the torn tail, if there is one.
+fn open_error(path: PathBuf, error: rocksdb::Error, torn_tail: Option<String>) -> OpenError {
     let message = error.to_string();
-    let place = torn.map_or_else(|| path.display().to_string(), str::to_owned);
-    let path = path.to_owned();
-    let source: Arc<dyn Error + Send + Sync> = Arc::new(error.clone());
+    let corrupt = OpenError::corrupt(torn_tail.unwrap_or_else(|| path.display().to_string()), &message);
     match error.kind() {
-        ErrorKind::Corruption => OpenError::Corrupt(Corruption::new(place, message)),
-        // A file that the manifest lists is missing, or the database is missing although it must exist.
-        ErrorKind::InvalidArgument | ErrorKind::NotFound => OpenError::Corrupt(Corruption::new(place, message)),
-        ErrorKind::IOError if says_disk_full(&message) => OpenError::DiskFull { path, source },
-        ErrorKind::IOError if message.contains("No such file or directory") => {
-            OpenError::Corrupt(Corruption::new(place, message))
-        }
+        // `InvalidArgument` and `NotFound` mean that the database or one of its files is missing.
+        ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotFound => corrupt,
+        ErrorKind::IOError if is_disk_full_message(&message) => OpenError::DiskFull {
+            path,
+            source: Arc::new(error),
+        },
+        ErrorKind::IOError if message.contains("No such file or directory") => corrupt,
         ErrorKind::IOError if message.contains("lock") && message.contains("LOCK") => OpenError::InUse {
             path,
-            holder: message.contains("current process").then(std::process::id),
+            pid: message.contains("current process").then(std::process::id),
         },
-        _ => OpenError::Failed {
-            path,
-            action: "open the log in",
-            source,
-        },
+        _ => StorageError::failed("open the log in", &path, error).into(),
     }
 }
 
 /// Reads consecutive records. It must not be used after an error.
-pub(super) struct Records<'a> {
-    rows: DBRawIterator<'a>,
+pub(super) struct RecordReader<'a> {
+    iterator: DBRawIterator<'a>,
     database: &'a Database,
-    expected: u64,
-    started: bool,
+    next_index: u64,
+    is_positioned: bool,
 }
 
-impl Records<'_> {
+impl RecordReader<'_> {
     /// Returns the next record, or `None` after the last one.
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] for a damaged or missing record.
     pub(super) fn next(&mut self) -> Result<Option<Record>, StorageError> {
-        if self.started {
-            self.rows.next();
+        if self.is_positioned {
+            self.iterator.next();
         } else {
-            self.rows.seek_to_first();
-            self.started = true;
+            self.iterator.seek_to_first();
+            self.is_positioned = true;
         }
-        let Some((key, value)) = self.rows.item() else {
-            let ended = self.rows.status();
-            return ended.map(|()| None).map_err(|error| self.unreadable(error));
+        let Some((key, value)) = self.iterator.item() else {
+            return match self.iterator.status() {
+                Ok(()) => Ok(None),
+                Err(error) if error.kind() == ErrorKind::Corruption => Err(self.corrupt(error.as_ref())),
+                Err(error) => Err(self.database.error("read from", error)),
+            };
         };
-        let index = self.expected;
+        let index = self.next_index;
         match record::log_index(key) {
             Some(found) if found == index => {}
             Some(found) => return Err(self.corrupt(&format!("record is missing, the next one is {found}"))),
             None => return Err(self.corrupt("found a key that isn't a log index")),
         }
-        let decoded = record::decode(key, value).map(Bytes::copy_from_slice);
-        let bytes = decoded.map_err(|problem| self.corrupt(problem))?;
-        self.expected += 1;
+        let bytes = Bytes::copy_from_slice(record::decode(key, value).map_err(|problem| self.corrupt(problem))?);
+        self.next_index += 1;
         Ok(Some(Record { index, bytes }))
     }
 
-    /// Returns the error for a record that should exist but doesn't.
-    pub(super) fn missing(&self) -> StorageError {
-        self.corrupt("record is missing")
-    }
-
-    fn corrupt(&self, problem: &str) -> StorageError {
-        let place = format!("{}, log index {}", self.database.path.display(), self.expected);
-        StorageError::Corrupt(Corruption::new(place, problem))
-    }
-
-    fn unreadable(&self, error: rocksdb::Error) -> StorageError {
-        match error.kind() {
-            ErrorKind::Corruption => self.corrupt(&error.into_string()),
-            _ => self.database.failed("read from", error),
-        }
+    /// Returns a corruption error for the next record.
+    pub(super) fn corrupt(&self, problem: &str) -> StorageError {
+        let location = format!("{}, log index {}", self.database.path.display(), self.next_index);
+        StorageError::Corrupt(Corruption::new(location, problem))
     }
 }
 
 impl Batch<'_> {
     pub(super) fn put(&mut self, record: &Record) {
         let key = record::log_key(record.index);
-        record::encode(&mut self.value, &key, &record.bytes);
-        self.batch.put_cf(self.log, key, &self.value);
+        record::encode(&mut self.buffer, &key, &record.bytes);
+        self.batch.put_cf(self.log, key, &self.buffer);
     }
 
     pub(super) fn delete(&mut self, range: &Range<u64>) {
-        if !range.is_empty() {
-            self.batch
-                .delete_range_cf(self.log, record::log_key(range.start), record::log_key(range.end));
-        }
-    }
-
-    /// Sets a marker.
-    pub(super) fn mark(&mut self, marker: Marker, bytes: &[u8]) {
-        self.mark_key(marker.key(), bytes);
+        let (start, end) = (record::log_key(range.start), record::log_key(range.end));
+        self.batch.delete_range_cf(self.log, start, end);
     }
 
     /// Sets the index at which the log starts.
-    pub(super) fn mark_start(&mut self, start: u64) {
-        self.mark_key(START_KEY, &record::log_key(start));
+    pub(super) fn put_start(&mut self, start: u64) {
+        self.put_marker(START_KEY, &record::log_key(start));
     }
 
-    fn mark_key(&mut self, key: [u8; 1], bytes: &[u8]) {
-        record::encode(&mut self.value, &key, bytes);
-        self.batch.put(key, &self.value);
+    pub(super) fn put_marker(&mut self, key: [u8; 1], bytes: &[u8]) {
+        record::encode(&mut self.buffer, &key, bytes);
+        self.batch.put(key, &self.buffer);
     }
 }

@@ -1,11 +1,14 @@
-//! Atomic and durable writes of small files.
+//! Small text files that are written atomically and have a format number and a checksum.
 
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, Write},
     os::unix::fs::OpenOptionsExt,
     path::Path,
+    str::Lines,
 };
+
+use super::error::{Context as _, OpenError};
 
 /// The extension of incomplete files. They are never read, and a crash can leave them behind.
 pub(super) const PARTIAL: &str = "partial";
@@ -15,7 +18,7 @@ pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Creates a file that only its owner can read and write. It must not exist yet.
+/// Creates a file that only its owner can read and write. Fails if the file exists.
 pub(super) fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .write(true)
@@ -44,6 +47,31 @@ pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Reads a text file. Returns `None` if it doesn't exist.
+pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>, OpenError> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).context("read", path),
+    }
+}
+
+/// Verifies the checksum of a file's text, and that its first line is `title` followed by the `supported` format.
+/// Returns the remaining lines.
+pub(super) fn parse<'a>(path: &Path, text: &'a str, title: &str, supported: u32) -> Result<Lines<'a>, OpenError> {
+    let body = without_checksum(text).ok_or_else(|| OpenError::corrupt(path.display(), "checksum mismatch"))?;
+    let mut lines = body.lines();
+    match lines.next().and_then(|line| line.strip_prefix(title)?.parse().ok()) {
+        Some(found) if found > supported => Err(OpenError::Newer {
+            path: path.to_owned(),
+            found,
+            supported,
+        }),
+        Some(found) if found == supported => Ok(lines),
+        _ => Err(OpenError::corrupt(path.display(), "the first line is invalid")),
+    }
+}
+
 /// Appends a line with the checksum of all previous lines.
 pub(super) fn with_checksum(mut text: String) -> String {
     let checksum = crc32c::crc32c(text.as_bytes());
@@ -54,9 +82,9 @@ pub(super) fn with_checksum(mut text: String) -> String {
 /// Returns the text without its checksum line, or `None` if that line is missing or wrong.
 pub(super) fn without_checksum(text: &str) -> Option<&str> {
     let body_bytes = text.strip_suffix('\n')?.rfind('\n')? + 1;
-    let (body, last) = text.split_at_checked(body_bytes)?;
-    let stored = u32::from_str_radix(last.strip_prefix("crc32c ")?.trim_end_matches('\n'), 16).ok()?;
-    (stored == crc32c::crc32c(body.as_bytes())).then_some(body)
+    let (body, last_line) = text.split_at_checked(body_bytes)?;
+    let checksum = u32::from_str_radix(last_line.strip_prefix("crc32c ")?.trim_end_matches('\n'), 16).ok()?;
+    (checksum == crc32c::crc32c(body.as_bytes())).then_some(body)
 }
 
 #[cfg(test)]
@@ -73,8 +101,8 @@ mod tests {
             let damaged = String::from_utf8(bytes).expect("still ASCII");
             assert_eq!(without_checksum(&damaged), None, "{damaged:?}");
         }
-        for cut in 0..text.len() {
-            assert_eq!(without_checksum(&text[..cut]), None);
+        for length in 0..text.len() {
+            assert_eq!(without_checksum(&text[..length]), None);
         }
     }
 }

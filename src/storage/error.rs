@@ -3,35 +3,25 @@
 use std::{error::Error, fmt, io, path::Path, path::PathBuf, sync::Arc};
 
 /// Stored data that differs from what was written.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{location} is corrupt: {problem}. Nothing was changed. To replace this node, remove the member from the cluster, \
+     keep its data directory for analysis, and add a new member with an empty directory"
+)]
 pub struct Corruption {
     /// The file and, if known, the byte offset or log index.
-    pub place: String,
-    /// A description of the damage.
-    pub problem: String,
+    location: String,
+    problem: String,
 }
 
 impl Corruption {
-    pub(super) fn new(place: impl Into<String>, problem: impl Into<String>) -> Self {
+    pub(super) fn new(location: impl fmt::Display, problem: impl fmt::Display) -> Self {
         Self {
-            place: place.into(),
-            problem: problem.into(),
+            location: location.to_string(),
+            problem: problem.to_string(),
         }
     }
 }
-
-impl fmt::Display for Corruption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} is corrupt: {}. Nothing was changed. To replace this node, remove the member from the cluster, keep \
-             its data directory for analysis, and add a new member with an empty one",
-            self.place, self.problem
-        )
-    }
-}
-
-impl Error for Corruption {}
 
 /// An error from opening a data directory, log or snapshot directory. The message names the path and, where possible,
 /// a remedy.
@@ -45,7 +35,6 @@ pub enum OpenError {
         /// The attempted action, such as "create" or "write to".
         action: &'static str,
         /// The error from the operating system.
-        #[source]
         source: io::Error,
     },
     /// The path exists, but isn't a directory.
@@ -60,7 +49,6 @@ pub enum OpenError {
         /// The path that can't be written.
         path: PathBuf,
         /// The error from the operating system.
-        #[source]
         source: io::Error,
     },
     /// The file system is full.
@@ -69,62 +57,38 @@ pub enum OpenError {
         /// The path that can't be written.
         path: PathBuf,
         /// The error from the file system or the database.
-        #[source]
         source: Arc<dyn Error + Send + Sync>,
     },
     /// Another process uses the directory.
     #[error("{} is in use by {}: stop that process, or choose another data directory",
-        path.display(), holder.map_or_else(|| "another process".to_owned(), |id| format!("process {id}")))]
+        path.display(), pid.map_or_else(|| "another process".to_owned(), |id| format!("process {id}")))]
     InUse {
         /// The directory.
         path: PathBuf,
-        /// The process that uses it, if known.
-        holder: Option<u32>,
+        /// The id of the other process, if known.
+        pid: Option<u32>,
     },
     /// A newer release wrote the data.
-    #[error("{} has format {found}, but this release supports formats up to {known}: use the release that wrote it, or a newer one", path.display())]
+    #[error("{} has format {found}, but this release supports formats up to {supported}: use the release that wrote it, or a newer one", path.display())]
     Newer {
         /// The file with the newer format.
         path: PathBuf,
         /// The format of the file.
         found: u32,
         /// The newest format that this release supports.
-        known: u32,
+        supported: u32,
     },
     /// Stored data is damaged.
     #[error("{0}")]
     Corrupt(Corruption),
     /// The file system or the database returned another error.
-    #[error("can't {action} {}: {source}", path.display())]
-    Failed {
-        /// The affected path.
-        path: PathBuf,
-        /// The attempted action.
-        action: &'static str,
-        /// The underlying error.
-        #[source]
-        source: Arc<dyn Error + Send + Sync>,
-    },
+    #[error(transparent)]
+    Other(StorageError),
 }
 
 impl OpenError {
-    /// Classifies an error of the file system.
-    pub(super) fn io(path: &Path, action: &'static str, source: io::Error) -> Self {
-        let path = path.to_owned();
-        match source.kind() {
-            io::ErrorKind::PermissionDenied => Self::Permission { path, action, source },
-            io::ErrorKind::NotADirectory => Self::NotADirectory { path },
-            io::ErrorKind::ReadOnlyFilesystem => Self::ReadOnly { path, source },
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::DiskFull {
-                path,
-                source: Arc::new(source),
-            },
-            _ => Self::Failed {
-                path,
-                action,
-                source: Arc::new(source),
-            },
-        }
+    pub(super) fn corrupt(location: impl fmt::Display, problem: impl fmt::Display) -> Self {
+        Self::Corrupt(Corruption::new(location, problem))
     }
 }
 
@@ -132,13 +96,32 @@ impl From<StorageError> for OpenError {
     fn from(error: StorageError) -> Self {
         match error {
             StorageError::Corrupt(corruption) => Self::Corrupt(corruption),
-            StorageError::Failed { path, action, source } => Self::Failed { path, action, source },
-            other => Self::Failed {
-                path: PathBuf::new(),
-                action: "open",
-                source: Arc::new(other),
-            },
+            other => Self::Other(other),
         }
+    }
+}
+
+/// Converts file system errors to [`OpenError`].
+pub(super) trait Context<T> {
+    /// Adds the attempted action, such as "create", and the path to an error.
+    fn context(self, action: &'static str, path: &Path) -> Result<T, OpenError>;
+}
+
+impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
+    fn context(self, action: &'static str, path: &Path) -> Result<T, OpenError> {
+        self.map_err(|error| {
+            let (path, source): (_, io::Error) = (path.to_owned(), error.into());
+            match source.kind() {
+                io::ErrorKind::PermissionDenied => OpenError::Permission { path, action, source },
+                io::ErrorKind::NotADirectory => OpenError::NotADirectory { path },
+                io::ErrorKind::ReadOnlyFilesystem => OpenError::ReadOnly { path, source },
+                _ if is_disk_full(&source) => OpenError::DiskFull {
+                    path,
+                    source: Arc::new(source),
+                },
+                _ => OpenError::Other(StorageError::failed(action, &path, source)),
+            }
+        })
     }
 }
 
@@ -154,7 +137,6 @@ pub enum StorageError {
         /// The attempted action.
         action: &'static str,
         /// The underlying error.
-        #[source]
         source: Arc<dyn Error + Send + Sync>,
     },
     /// Stored data is damaged.
@@ -188,7 +170,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    pub(super) fn io(path: &Path, action: &'static str, source: io::Error) -> Self {
+    pub(super) fn failed(action: &'static str, path: &Path, source: impl Error + Send + Sync + 'static) -> Self {
         Self::Failed {
             path: path.to_owned(),
             action,
@@ -201,12 +183,11 @@ impl StorageError {
     pub fn is_disk_full(&self) -> bool {
         match self {
             Self::Failed { source, .. } => {
-                source.downcast_ref::<io::Error>().is_some_and(is_disk_full) || says_disk_full(&source.to_string())
+                source.downcast_ref::<io::Error>().is_some_and(is_disk_full)
+                    || is_disk_full_message(&source.to_string())
             }
-            Self::Stopped(earlier) => earlier.is_disk_full(),
-            Self::Corrupt(_) | Self::Closed | Self::Order { .. } | Self::Misused(_) | Self::DamagedSnapshot { .. } => {
-                false
-            }
+            Self::Stopped(cause) => cause.is_disk_full(),
+            _ => false,
         }
     }
 }
@@ -219,7 +200,7 @@ pub fn is_disk_full(error: &io::Error) -> bool {
         || inner.is_some_and(StorageError::is_disk_full)
 }
 
-/// Returns whether a message of RocksDB reports a full disk. RocksDB doesn't provide the system's error code.
-pub(super) fn says_disk_full(message: &str) -> bool {
+/// Returns whether a RocksDB error message reports a full disk. RocksDB doesn't provide the system's error code.
+pub(super) fn is_disk_full_message(message: &str) -> bool {
     message.contains("No space left on device") || message.contains("Disk quota exceeded")
 }

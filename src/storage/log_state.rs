@@ -1,7 +1,7 @@
 //! The state of the log in memory: its bounds, its newest records, and how much of it is durable.
 //!
 //! ```text
-//!        start            tail_start        durable        next
+//!        start            tail_start      durable_end      next
 //!          │   disk only      │  tail, on disk │ tail only   │
 //!          ├──────────────────┼────────────────┼─────────────┤
 //! ```
@@ -24,12 +24,12 @@ struct TailRecord {
 }
 
 /// The state of the log, including writes that are not on disk yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct LogState {
     start: u64,
     next: u64,
-    purged: bool,
-    durable: u64,
+    is_purged: bool,
+    durable_end: u64,
     tail: VecDeque<TailRecord>,
     tail_bytes: usize,
     tail_max_bytes: usize,
@@ -37,21 +37,21 @@ pub(super) struct LogState {
 
 /// The locations of the records in a range.
 #[derive(Debug)]
-pub(super) struct LocatedRecords {
+pub(super) struct RecordLocations {
     /// The first records, which must be read from disk.
     pub(super) disk: Range<u64>,
-    /// The records after them.
+    /// The remaining records, which are in memory.
     pub(super) tail: Vec<Record>,
 }
 
 impl LogState {
-    /// Creates an empty log that starts at `start`. `purged` tells whether records before it were purged.
-    pub(super) fn new(start: u64, purged: bool, tail_max_bytes: usize) -> Self {
+    /// Creates an empty log that starts at `start`. `is_purged` tells whether records before it were purged.
+    pub(super) fn new(start: u64, is_purged: bool, tail_max_bytes: usize) -> Self {
         Self {
             start,
             next: start,
-            purged,
-            durable: start,
+            is_purged,
+            durable_end: start,
             tail: VecDeque::new(),
             tail_bytes: 0,
             tail_max_bytes,
@@ -66,12 +66,12 @@ impl LogState {
     /// Returns whether records before the start were purged. If so, the first record of an empty log must be at the
     /// start.
     pub(super) fn is_purged(&self) -> bool {
-        self.purged
+        self.is_purged
     }
 
     /// Returns the index after the last record that would survive a power loss.
-    pub(super) fn durable(&self) -> u64 {
-        self.durable
+    pub(super) fn durable_end(&self) -> u64 {
+        self.durable_end
     }
 
     /// Appends the records of write number `sequence`. Returns whether this moved the start of the log. An empty
@@ -81,9 +81,9 @@ impl LogState {
     /// [`StorageError::Order`] if the records don't follow the last one or each other. None of them is appended then.
     pub(super) fn append(&mut self, records: &[Record], sequence: u64) -> Result<bool, StorageError> {
         let Some(first) = records.first() else { return Ok(false) };
-        let begins = self.start == self.next && !self.purged;
-        let moves = begins && first.index != self.start;
-        let expected = if begins { first.index } else { self.next };
+        let is_new = self.start == self.next && !self.is_purged;
+        let moves_start = is_new && first.index != self.start;
+        let expected = if is_new { first.index } else { self.next };
         for (expected, record) in (expected..).zip(records) {
             if record.index != expected || record.index == u64::MAX {
                 return Err(StorageError::Order {
@@ -92,90 +92,73 @@ impl LogState {
                 });
             }
         }
-        if begins {
+        if is_new {
             self.start = first.index;
             self.next = first.index;
-            self.durable = first.index;
+            self.durable_end = first.index;
         }
         for record in records {
             self.push(record.clone(), sequence);
         }
         self.evict();
-        Ok(moves)
+        Ok(moves_start)
     }
 
     /// Appends a record that was read from disk.
     pub(super) fn load(&mut self, record: Record) {
         self.push(record, 0);
-        self.durable = self.next;
+        self.durable_end = self.next;
         self.evict();
     }
 
     /// Removes all records from `from` on, and returns their indexes.
     pub(super) fn truncate_from(&mut self, from: u64) -> Range<u64> {
-        let gone = from.clamp(self.start, self.next)..self.next;
-        while self.next > gone.start {
-            self.next -= 1;
-            if let Some(newest) = self.tail.pop_back() {
-                self.tail_bytes -= cost(&newest.record);
-            } else {
-                self.next = gone.start;
-            }
+        let removed_range = from.clamp(self.start, self.next)..self.next;
+        while let Some(entry) = self.tail.pop_back_if(|entry| entry.record.index >= from) {
+            self.tail_bytes -= memory_bytes(&entry.record);
         }
-        self.durable = self.durable.min(self.next);
-        gone
+        self.next = removed_range.start;
+        self.durable_end = self.durable_end.min(self.next);
+        removed_range
     }
 
     /// Removes all records through `through`, which may be beyond the last one. Returns the removed indexes.
     pub(super) fn purge_through(&mut self, through: u64) -> Range<u64> {
-        let gone = self.start..(through + 1).max(self.start);
-        while self.tail_start() < gone.end {
-            let Some(newest) = self.tail.pop_front() else { break };
-            self.tail_bytes -= cost(&newest.record);
+        let removed_range = self.start..(through + 1).max(self.start);
+        while let Some(entry) = self.tail.pop_front_if(|entry| entry.record.index <= through) {
+            self.tail_bytes -= memory_bytes(&entry.record);
         }
-        self.start = gone.end;
+        self.start = removed_range.end;
         self.next = self.next.max(self.start);
-        self.durable = self.durable.max(self.start);
-        self.purged = true;
-        gone
+        self.durable_end = self.durable_end.max(self.start);
+        self.is_purged = true;
+        removed_range
     }
 
     /// Marks all writes through `sequence` as durable.
-    pub(super) fn synced(&mut self, sequence: u64) {
-        let first = self.tail_start();
-        while self.durable < self.next {
-            let place = usize::try_from(self.durable - first).expect("the tail fits in memory");
-            match self.tail.get(place) {
-                Some(newest) if newest.sequence <= sequence => self.durable += 1,
-                _ => break,
-            }
-        }
+    pub(super) fn mark_durable(&mut self, sequence: u64) {
+        let pending = self.tail.iter().rev().take_while(|entry| entry.sequence > sequence);
+        self.durable_end = self.next - pending.count() as u64;
         self.evict();
     }
 
     /// Locates the records of a range. Includes at most `max_bytes` from the tail, but at least one record in total.
-    pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> LocatedRecords {
+    pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> RecordLocations {
         let range = range.start.max(self.start)..range.end.min(self.next);
         let tail_start = self.tail_start();
         let disk = range.start..range.end.min(tail_start);
         let mut tail = Vec::new();
-        let mut bytes = 0_usize;
-        if range.end > tail_start {
-            let from = usize::try_from(range.start.max(tail_start) - tail_start).expect("the tail fits in memory");
-            for newest in self
-                .tail
-                .iter()
-                .skip(from)
-                .take_while(|newest| newest.record.index < range.end)
-            {
-                bytes = bytes.saturating_add(newest.record.bytes.len());
-                if bytes > max_bytes && !(tail.is_empty() && disk.is_empty()) {
-                    break;
-                }
-                tail.push(newest.record.clone());
+        let mut bytes = 0;
+        let offset = usize::try_from(range.start.saturating_sub(tail_start)).unwrap_or(usize::MAX);
+        for TailRecord { record, .. } in self.tail.iter().skip(offset) {
+            bytes += record.bytes.len();
+            let is_first = tail.is_empty() && disk.is_empty();
+            if record.index >= range.end || (bytes > max_bytes && !is_first) {
+                break;
             }
+            tail.push(record.clone());
         }
-        LocatedRecords { disk, tail }
+        RecordLocations { disk, tail }
     }
 
     fn tail_start(&self) -> u64 {
@@ -183,21 +166,21 @@ impl LogState {
     }
 
     fn push(&mut self, record: Record, sequence: u64) {
-        self.tail_bytes += cost(&record);
+        self.tail_bytes += memory_bytes(&record);
         self.next = record.index + 1;
         self.tail.push_back(TailRecord { record, sequence });
     }
 
     /// Removes the oldest records from the tail while it is too large, but only those that are on disk.
     fn evict(&mut self) {
-        while self.tail_bytes > self.tail_max_bytes && self.tail_start() < self.durable {
+        while self.tail_bytes > self.tail_max_bytes && self.tail_start() < self.durable_end {
             let Some(oldest) = self.tail.pop_front() else { break };
-            self.tail_bytes -= cost(&oldest.record);
+            self.tail_bytes -= memory_bytes(&oldest.record);
         }
     }
 }
 
-fn cost(record: &Record) -> usize {
+fn memory_bytes(record: &Record) -> usize {
     record.bytes.len() + RECORD_OVERHEAD_BYTES
 }
 
@@ -214,18 +197,18 @@ mod tests {
             .collect()
     }
 
-    fn indexes(found: &LocatedRecords) -> Vec<u64> {
-        found.tail.iter().map(|record| record.index).collect()
+    fn indexes(locations: &RecordLocations) -> Vec<u64> {
+        locations.tail.iter().map(|record| record.index).collect()
     }
 
     #[test]
     fn appended_records_are_readable_before_sync() {
         let mut log = LogState::new(0, false, usize::MAX);
         assert!(matches!(log.append(&records(0..3), 1), Ok(false)));
-        assert_eq!((log.range(), log.durable()), (0..3, 0));
+        assert_eq!((log.range(), log.durable_end()), (0..3, 0));
         assert_eq!(indexes(&log.find(&(0..9), usize::MAX)), [0, 1, 2]);
-        log.synced(1);
-        assert_eq!(log.durable(), 3);
+        log.mark_durable(1);
+        assert_eq!(log.durable_end(), 3);
     }
 
     #[test]
@@ -234,9 +217,9 @@ mod tests {
         log.append(&records(0..3), 1).unwrap();
         log.append(&records(3..5), 2).unwrap();
         assert!(log.find(&(0..5), usize::MAX).disk.is_empty());
-        log.synced(1);
-        let found = log.find(&(0..5), usize::MAX);
-        assert_eq!((found.disk.clone(), indexes(&found)), (0..3, vec![3, 4]));
+        log.mark_durable(1);
+        let locations = log.find(&(0..5), usize::MAX);
+        assert_eq!((locations.disk.clone(), indexes(&locations)), (0..3, vec![3, 4]));
     }
 
     #[test]
@@ -245,33 +228,33 @@ mod tests {
         log.append(&records(0..5), 1).unwrap();
         assert_eq!(log.truncate_from(2), 2..5);
         log.append(&records(2..4), 3).unwrap();
-        log.synced(1);
-        assert_eq!(log.durable(), 2);
+        log.mark_durable(1);
+        assert_eq!(log.durable_end(), 2);
         assert_eq!(indexes(&log.find(&(2..9), usize::MAX)), [2, 3]);
-        log.synced(3);
-        assert_eq!(log.durable(), 4);
+        log.mark_durable(3);
+        assert_eq!(log.durable_end(), 4);
     }
 
     #[test]
     fn truncation_below_tail_empties_tail() {
         let mut log = LogState::new(0, false, 0);
         log.append(&records(0..5), 1).unwrap();
-        log.synced(1);
+        log.mark_durable(1);
         assert_eq!(log.truncate_from(2), 2..5);
         assert_eq!(log.find(&(0..9), usize::MAX).disk, 0..2);
         log.append(&records(2..3), 3).unwrap();
-        let found = log.find(&(0..9), usize::MAX);
-        assert_eq!((found.disk.clone(), indexes(&found)), (0..2, vec![2]));
+        let locations = log.find(&(0..9), usize::MAX);
+        assert_eq!((locations.disk.clone(), indexes(&locations)), (0..2, vec![2]));
     }
 
     #[test]
     fn append_with_gap_is_rejected() {
         let mut log = LogState::new(0, false, usize::MAX);
         log.append(&records(0..2), 1).unwrap();
-        let mut holed = records(2..5);
-        holed.remove(1);
+        let mut with_gap = records(2..5);
+        with_gap.remove(1);
         assert!(matches!(
-            log.append(&holed, 2),
+            log.append(&with_gap, 2),
             Err(StorageError::Order { expected: 3, found: 4 })
         ));
         assert_eq!(log.range(), 0..2);
@@ -282,7 +265,7 @@ mod tests {
         let mut log = LogState::new(0, false, usize::MAX);
         log.append(&records(0..5), 1).unwrap();
         assert_eq!(log.purge_through(9), 0..10);
-        assert_eq!((log.range(), log.durable()), (10..10, 10));
+        assert_eq!((log.range(), log.durable_end()), (10..10, 10));
         assert!(matches!(
             log.append(&records(11..12), 2),
             Err(StorageError::Order {

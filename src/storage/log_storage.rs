@@ -1,4 +1,4 @@
-//! The interface of the log. [`LogStore`] implements it on disk, and tests implement it with a simulated disk.
+//! The interface of the log. `LogStore` implements it on disk, and tests implement it with a simulated disk.
 
 use std::{fmt::Debug, ops::Range};
 
@@ -6,31 +6,35 @@ use bytes::Bytes;
 
 use super::{
     error::StorageError,
-    log_store::LogStore,
     log_writer::Done,
     record::{Marker, Record},
 };
 
 /// A log of opaque records, with markers. Writes are readable immediately, and reach the disk in the order of the
-/// calls. `done` is called once a write has been synced. After a failed write, no later write succeeds. The
-/// methods of the same names in [`LogStore`] describe the details.
+/// calls. `done` is called once a write has been synced. After a failed write, no later write succeeds. A write
+/// blocks only while the queue of pending writes is full.
 pub trait LogStorage: Debug + Send + Sync + 'static {
     /// Appends records. Without records, `done` is called once all earlier writes are on disk.
+    ///
+    /// If the records would leave a gap or overlap, none is appended, and `done` receives [`StorageError::Order`]. An
+    /// empty log from which nothing was purged may start at any index.
     fn append(&self, records: Vec<Record>, done: Done);
 
     /// Writes a marker. Without `done`, the marker becomes durable only with the next synced write.
+    /// [`Marker::Purged`] is rejected.
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>);
 
     /// Returns the latest value of a marker, whether it is on disk or not.
     fn marker(&self, marker: Marker) -> Option<Bytes>;
 
-    /// Removes all records from `index` on.
+    /// Removes all records from `index` on. The removal is durable before any later append is confirmed.
     ///
     /// # Errors
     /// The store is stopped or closed.
     fn truncate_from(&self, index: u64) -> Result<(), StorageError>;
 
-    /// Removes all records through `index`, and sets [`Marker::Purged`] in the same write.
+    /// Removes all records through `index`, and sets [`Marker::Purged`] in the same write. `index` may be beyond the
+    /// last record. The snapshot that covers the records must already be durable.
     ///
     /// # Errors
     /// The store is stopped or closed.
@@ -50,38 +54,4 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
 
     /// Returns the indexes of the first and the last record, whether they are on disk or not.
     fn bounds(&self) -> (Option<u64>, Option<u64>);
-}
-
-impl LogStorage for LogStore {
-    fn append(&self, records: Vec<Record>, done: Done) {
-        self.append(records, done);
-    }
-
-    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
-        self.set_marker(marker, bytes, done);
-    }
-
-    fn marker(&self, marker: Marker) -> Option<Bytes> {
-        self.marker(marker)
-    }
-
-    fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        self.truncate_from(index)
-    }
-
-    fn purge_through(&self, index: u64, purged_marker: Bytes) -> Result<(), StorageError> {
-        self.purge_through(index, purged_marker)
-    }
-
-    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError> {
-        self.read(range, max_bytes)
-    }
-
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError> {
-        self.read_recent(range, max_bytes)
-    }
-
-    fn bounds(&self) -> (Option<u64>, Option<u64>) {
-        self.bounds()
-    }
 }

@@ -1,487 +1,390 @@
-//! The thread that writes the log. It combines the waiting operations into one batch, which it writes and syncs once.
-//! Then it runs the operations' callbacks in order. It stops after a failed write, unless the disk is full.
+//! The thread that writes the log. It combines the queued writes into one batch, which it writes and syncs once. Then
+//! it runs their callbacks in order. It stops after a failed write, unless the disk is full.
 
 use std::{
     collections::VecDeque,
     ops::Range,
-    panic::{self, AssertUnwindSafe},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{
-    database::{Batch, Database},
+    LogStats,
+    database::{self, Database},
     error::StorageError,
-    full_disk::DatabaseLocation,
+    full_disk::DatabaseConfig,
     log_state::LogState,
     record::{Marker, Record},
 };
 
-/// The maximum number of operations in a batch.
-const BATCH_MAX_OPERATIONS: usize = 4_096;
-/// The maximum size of a batch, in bytes. A larger operation is written alone.
+// Callers block while the queue is at one of these limits.
+const QUEUE_MAX_WRITES: usize = 65_536;
+const QUEUE_MAX_BYTES: usize = 64 << 20;
+const BATCH_MAX_WRITES: usize = 4_096;
+/// The maximum size of a batch. A larger write gets a batch of its own.
 const BATCH_MAX_BYTES: usize = 8 << 20;
-/// The number of waiting operations at which they are written even if none of them needs a sync.
-const DEFERRED_MAX_OPERATIONS: usize = 64;
-/// The maximum delay of operations that need no sync. After a `kill -9`, a node must know what was committed 50 ms
-/// before.
-const DEFERRED_MAX_WAIT: Duration = Duration::from_millis(40);
-/// The number of written bytes after which purged records are deleted.
-pub(super) const DELETE_EVERY_BYTES: usize = 16 << 20;
-/// The overhead that is added to each operation's size for the queue and batch limits.
-const OPERATION_OVERHEAD_BYTES: usize = 64;
+/// The overhead that is added to the size of each write and record for the queue and batch limits.
+const OVERHEAD_BYTES: usize = 64;
+/// The queue length at which a batch is written even if no write needs a sync.
+const DEFERRED_MAX_WRITES: usize = 64;
+/// The maximum delay of writes that need no sync. After a `kill -9`, a node must know what was committed 50 ms before.
+const DEFERRED_MAX_DELAY: Duration = Duration::from_millis(40);
+// Each deleted range slows down reads a little, so purged records are only deleted once there are this many of them, or
+// once this many bytes have been written since the last deletion.
+const DELETE_AFTER_RECORDS: u64 = 8_192;
+const DELETE_AFTER_BYTES: usize = 16 << 20;
 
-/// A callback that receives the outcome of a write after the sync. It runs on the writer thread, and later writes wait
-/// for it, so it must be fast. It must not wait for another write of the same store.
+/// A callback that receives the result of a write after the sync. It runs on the writer thread, so it must be fast and
+/// must not write to the log.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// A callback that receives the first failure.
-pub(super) type OnFatal = Box<dyn FnOnce(StorageError) + Send>;
+type OnFatal = Box<dyn Fn(StorageError) + Send + Sync>;
 
-/// An operation that waits to be written.
+/// A change to the database. `new_start` is the first index of the log after the change.
 pub(super) enum Operation {
     Append {
         records: Vec<Record>,
-        /// The log was empty, and its start moves to the first of these records.
-        moves_start: bool,
-        done: Done,
+        new_start: Option<u64>,
     },
     Truncate(Range<u64>),
     Purge {
-        start: u64,
+        new_start: u64,
         marker: Bytes,
-        delete: Range<u64>,
+        delete_range: Range<u64>,
     },
-    Mark {
-        marker: Marker,
-        bytes: Bytes,
-        done: Option<Done>,
-    },
+    SetMarker(Marker, Bytes),
 }
 
-impl Operation {
-    fn bytes(&self) -> usize {
-        OPERATION_OVERHEAD_BYTES
-            + match self {
-                Self::Append { records, .. } => records
-                    .iter()
-                    .map(|record| record.bytes.len() + OPERATION_OVERHEAD_BYTES)
-                    .sum(),
-                Self::Mark { bytes, .. } | Self::Purge { marker: bytes, .. } => bytes.len(),
-                Self::Truncate(_) => 0,
-            }
-    }
-
-    /// Returns whether the operation must be synced soon. A truncation needn't be, because no caller waits for it, and
-    /// the next append makes it durable. A purge must be, because files are deleted after it, and a power loss must not
-    /// undo it then.
-    fn needs_sync(&self) -> bool {
-        match self {
-            Self::Append { .. } | Self::Purge { .. } => true,
-            Self::Truncate(_) => false,
-            Self::Mark { done, .. } => done.is_some(),
-        }
-    }
-
-    fn write_to(&self, batch: &mut Batch<'_>) {
-        match self {
-            Self::Append {
-                records, moves_start, ..
-            } => {
-                if let (true, Some(first)) = (moves_start, records.first()) {
-                    batch.mark_start(first.index);
-                }
-                records.iter().for_each(|record| batch.put(record));
-            }
-            Self::Truncate(gone) => batch.delete(gone),
-            Self::Purge { start, marker, delete } => {
-                batch.mark_start(*start);
-                batch.mark(Marker::Purged, marker);
-                batch.delete(delete);
-            }
-            Self::Mark { marker, bytes, .. } => batch.mark(*marker, bytes),
-        }
-    }
-
-    fn into_done(self) -> Option<Done> {
-        match self {
-            Self::Append { done, .. } => Some(done),
-            Self::Mark { done, .. } => done,
-            Self::Truncate(_) | Self::Purge { .. } => None,
-        }
-    }
-}
-
-struct QueuedOperation {
+struct QueuedWrite {
+    operation: Operation,
+    done: Option<Done>,
     sequence: u64,
     bytes: usize,
-    since: Instant,
-    operation: Operation,
+    queued_at: Instant,
 }
 
-fn oldest_needing_sync<'a>(mut waiting: impl Iterator<Item = &'a QueuedOperation>) -> Option<Instant> {
-    waiting
-        .find(|waiting| waiting.operation.needs_sync())
-        .map(|waiting| waiting.since)
+impl QueuedWrite {
+    /// Returns whether the write must be synced now. A purge has no callback, but must be durable before files are
+    /// deleted.
+    fn needs_sync(&self) -> bool {
+        self.done.is_some() || matches!(self.operation, Operation::Purge { .. })
+    }
+
+    /// Returns the marker if this write sets one and needs no sync.
+    fn deferred_marker(&self) -> Option<Marker> {
+        match self.operation {
+            Operation::SetMarker(marker, _) if self.done.is_none() => Some(marker),
+            _ => None,
+        }
+    }
 }
 
-/// The state that is shared under one lock: the log and the operations that wait to be written.
-pub(super) struct Inner {
+/// The log in memory and the queue of writes, which share one lock.
+#[derive(Default)]
+pub(super) struct State {
     pub(super) log: LogState,
-    pub(super) markers: [Option<Bytes>; 4],
+    pub(super) markers: [Option<Bytes>; Marker::ALL.len()],
+    /// The database, or `None` if it is closed or is being reopened after a full disk.
+    pub(super) database: Option<Arc<Database>>,
     /// Purged records before this index have been deleted from disk, or their deletion is in the queue.
     pub(super) deleted_before: u64,
-    /// The number of bytes written since purged records were last deleted.
-    pub(super) written_since_deletion: usize,
-    pub(super) failed: Option<StorageError>,
-    /// True once the store is closing. Waiting operations are still written, but new ones are rejected.
-    pub(super) closing: bool,
-    /// The database. Absent once the store is closed, and while it is being reopened after a full disk.
-    pub(super) database: Option<Arc<Database>>,
-    /// The number of syncs of databases that have been closed.
-    pub(super) syncs_before: u64,
-    /// True while the disk is full and the writer waits for space.
-    pub(super) waits_for_space: bool,
-    /// The last time at which the writer stopped waiting for space.
-    pub(super) had_space_at: Option<Instant>,
-    queue: VecDeque<QueuedOperation>,
+    bytes_since_deletion: usize,
+    pub(super) failure: Option<StorageError>,
+    pub(super) is_closing: bool,
+    pub(super) is_disk_full: bool,
+    /// The last time at which writing resumed after a full disk.
+    pub(super) resumed_at: Option<Instant>,
+    pub(super) next_sequence: u64,
+    queue: VecDeque<QueuedWrite>,
     queued_bytes: usize,
-    needing_sync: usize,
-    sequence: u64,
-    writing_since: Option<Instant>,
-    writer: WriterState,
-    /// The number of callers that wait for space in the queue.
-    pub(super) queue_space_waiters: usize,
+    /// The time from which the age of the batch in progress is measured.
+    batch_queued_at: Option<Instant>,
+    /// True while the writer thread sleeps without a timeout, and must be woken even for a write that needs no sync.
+    is_writer_idle: bool,
+    syncs: u64,
 }
 
-/// The state of the writer thread. It tells [`Shared::enqueue`] whether to wake the thread, which takes a system call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WriterState {
-    /// The thread is running or was woken.
-    Running,
-    /// The thread wakes up in time for operations that need no sync. It must be woken for others.
-    TimedWait,
-    /// The thread waits without a timeout, and must be woken for every operation.
-    Waiting,
-}
+impl State {
+    /// Reads the markers and the whole log, and checks the index and the checksum of every record.
+    pub(super) fn load(database: Database, tail_max_bytes: usize) -> Result<Self, StorageError> {
+        let mut state = Self::default();
+        for marker in Marker::ALL {
+            state.markers[marker as usize] = database.marker(marker.key())?;
+        }
+        let start = database.start()?;
+        state.log = LogState::new(start, state.markers[Marker::Purged as usize].is_some(), tail_max_bytes);
+        let mut reader = database.records(start..u64::MAX);
+        while let Some(record) = reader.next()? {
+            state.log.load(record);
+        }
+        drop(reader);
+        state.deleted_before = database.first_on_disk()?.unwrap_or(start).min(start);
+        if !state.log.range().is_empty() {
+            // An existing log may contain purged records that haven't been deleted.
+            state.bytes_since_deletion = DELETE_AFTER_BYTES;
+        }
+        state.database = Some(Arc::new(database));
+        Ok(state)
+    }
 
-impl Inner {
-    pub(super) fn new(
-        log: LogState,
-        markers: [Option<Bytes>; 4],
-        deleted_before: u64,
-        database: Arc<Database>,
-    ) -> Self {
-        // An existing log may contain purged records that haven't been deleted.
-        let written_since_deletion = if log.range().is_empty() { 0 } else { DELETE_EVERY_BYTES };
-        Self {
-            log,
-            markers,
-            deleted_before,
-            written_since_deletion,
-            failed: None,
-            closing: false,
-            database: Some(database),
-            syncs_before: 0,
-            waits_for_space: false,
-            had_space_at: None,
-            queue: VecDeque::new(),
-            queued_bytes: 0,
-            needing_sync: 0,
-            sequence: 0,
-            writing_since: None,
-            writer: WriterState::Running,
-            queue_space_waiters: 0,
+    /// Returns an error if the store has failed or is closing.
+    pub(super) fn check_running(&self) -> Result<(), StorageError> {
+        match &self.failure {
+            Some(failure) => Err(StorageError::Stopped(Arc::new(failure.clone()))),
+            None if self.is_closing => Err(StorageError::Closed),
+            None => Ok(()),
         }
     }
 
-    /// Returns the error for new operations if the store has failed or is closing.
-    pub(super) fn stop_reason(&self) -> Option<StorageError> {
-        match &self.failed {
-            Some(failed) => Some(StorageError::Stopped(Arc::new(failed.clone()))),
-            None if self.closing => Some(StorageError::Closed),
-            None => None,
-        }
-    }
-
-    pub(super) fn next_sequence(&self) -> u64 {
-        self.sequence + 1
-    }
-
-    pub(super) fn queued(&self) -> (usize, usize) {
-        (self.queue.len(), self.queued_bytes)
-    }
-
-    /// Returns the start time of the oldest pending write that needs a sync. Time spent waiting for disk space
-    /// doesn't count.
-    pub(super) fn oldest(&self) -> Option<Instant> {
-        if self.waits_for_space {
-            return None;
-        }
-        let since = self.writing_since.or_else(|| oldest_needing_sync(self.queue.iter()));
-        since.map(|since| self.had_space_at.map_or(since, |at| at.max(since)))
-    }
-
-    /// Removes the database, so that no new reads can start.
-    pub(super) fn take_database(&mut self) -> Option<Arc<Database>> {
-        let database = self.database.take()?;
-        self.syncs_before += database.sync_count();
-        Some(database)
-    }
-
-    fn enqueue(&mut self, operation: Operation) {
-        let deferred_marker = |operation: &Operation| match operation {
-            Operation::Mark { marker, done: None, .. } => Some(*marker),
-            _ => None,
+    pub(super) fn stats(&self) -> LogStats {
+        let oldest_write_age = match self.batch_queued_at.or_else(|| self.sync_requested_at()) {
+            Some(queued_at) if !self.is_disk_full => queued_at.max(self.resumed_at.unwrap_or(queued_at)).elapsed(),
+            _ => Duration::ZERO,
         };
-        self.sequence += 1;
-        let bytes = operation.bytes();
-        self.written_since_deletion = self.written_since_deletion.saturating_add(bytes);
-        // If the queue ends with another value for the same marker, only the new one matters.
-        if let (Some(marker), Some(last)) = (deferred_marker(&operation), self.queue.back_mut())
-            && deferred_marker(&last.operation) == Some(marker)
-        {
-            self.queued_bytes = self.queued_bytes - last.bytes + bytes;
-            last.sequence = self.sequence;
-            last.bytes = bytes;
-            last.operation = operation;
-            return;
+        LogStats {
+            queued_writes: self.queue.len(),
+            oldest_write_age,
+            is_disk_full: self.is_disk_full,
+            syncs: self.syncs,
+            durable_index: (self.log.range().start..self.log.durable_end()).max(),
         }
-        self.needing_sync += usize::from(operation.needs_sync());
-        self.queued_bytes += bytes;
-        self.queue.push_back(QueuedOperation {
-            sequence: self.sequence,
-            bytes,
-            since: Instant::now(),
+    }
+
+    /// Returns the purged records to delete from disk now. The range is empty until enough have accumulated.
+    pub(super) fn take_delete_range(&mut self) -> Range<u64> {
+        let start = self.log.range().start;
+        let records = start.saturating_sub(self.deleted_before);
+        if records < DELETE_AFTER_RECORDS && self.bytes_since_deletion < DELETE_AFTER_BYTES {
+            return 0..0;
+        }
+        self.bytes_since_deletion = 0;
+        std::mem::replace(&mut self.deleted_before, start)..start
+    }
+
+    fn enqueue(&mut self, operation: Operation, done: Option<Done>) {
+        let bytes = match &operation {
+            Operation::Append { records, .. } => records.iter().map(|record| record.bytes.len() + OVERHEAD_BYTES).sum(),
+            Operation::SetMarker(_, bytes) | Operation::Purge { marker: bytes, .. } => bytes.len(),
+            Operation::Truncate(_) => 0,
+        };
+        let mut write = QueuedWrite {
             operation,
-        });
-    }
-
-    fn is_due(&self) -> bool {
-        self.needing_sync > 0 || self.queue.len() >= DEFERRED_MAX_OPERATIONS || self.closing
-    }
-
-    /// Returns how much longer the operations that need no sync may wait, or `None` if there are none.
-    fn deferred_wait(&self) -> Option<Duration> {
-        let waited = self.queue.front()?.since.elapsed();
-        Some(DEFERRED_MAX_WAIT.saturating_sub(waited))
-    }
-
-    /// Removes the operations of the next batch from the queue.
-    fn take_batch(&mut self) -> Vec<QueuedOperation> {
-        let mut taken = Vec::new();
-        let mut bytes = 0;
-        while let Some(first) = self.queue.front() {
-            if taken.len() == BATCH_MAX_OPERATIONS || (!taken.is_empty() && bytes + first.bytes > BATCH_MAX_BYTES) {
-                break;
-            }
-            bytes += first.bytes;
-            self.queued_bytes -= first.bytes;
-            self.needing_sync -= usize::from(first.operation.needs_sync());
-            taken.extend(self.queue.pop_front());
+            done,
+            sequence: self.next_sequence,
+            bytes: bytes + OVERHEAD_BYTES,
+            queued_at: Instant::now(),
+        };
+        // Coalesce consecutive writes of the same marker.
+        if let Some(marker) = write.deferred_marker()
+            && let Some(previous) = self.queue.pop_back_if(|last| last.deferred_marker() == Some(marker))
+        {
+            self.queued_bytes -= previous.bytes;
+            write.queued_at = previous.queued_at;
         }
-        taken
+        self.next_sequence += 1;
+        self.bytes_since_deletion = self.bytes_since_deletion.saturating_add(write.bytes);
+        self.queued_bytes += write.bytes;
+        self.queue.push_back(write);
+    }
+
+    /// Returns when the oldest write in the queue that needs a sync was submitted.
+    fn sync_requested_at(&self) -> Option<Instant> {
+        Some(self.queue.iter().find(|write| write.needs_sync())?.queued_at)
+    }
+
+    fn is_batch_due(&self) -> bool {
+        self.is_closing || self.queue.len() >= DEFERRED_MAX_WRITES || self.sync_requested_at().is_some()
+    }
+
+    /// Moves the writes of the next batch from the queue to `batch`, which must be empty.
+    fn take_batch(&mut self, batch: &mut Vec<QueuedWrite>) {
+        self.batch_queued_at = Some(self.sync_requested_at().unwrap_or_else(Instant::now));
+        let mut bytes = 0;
+        while let Some(write) = self.queue.front()
+            && batch.len() < BATCH_MAX_WRITES
+            && (batch.is_empty() || bytes + write.bytes <= BATCH_MAX_BYTES)
+        {
+            bytes += write.bytes;
+            batch.extend(self.queue.pop_front());
+        }
+        self.queued_bytes -= bytes;
     }
 }
 
 /// The state that the handles share with the writer thread.
 pub(super) struct Shared {
-    inner: Mutex<Inner>,
+    pub(super) state: Mutex<State>,
     /// Signals that there may be something to write.
-    pub(super) work: Condvar,
+    pub(super) wake_writer: Condvar,
     /// Signals that there may be space in the queue, or that the database is open again.
-    pub(super) queue_space: Condvar,
-    on_fatal: Mutex<Option<OnFatal>>,
+    pub(super) wake_callers: Condvar,
+    on_fatal: OnFatal,
 }
 
 impl Shared {
-    pub(super) fn new(inner: Inner, on_fatal: OnFatal) -> Self {
+    pub(super) fn new(state: State, on_fatal: OnFatal) -> Self {
         Self {
-            inner: Mutex::new(inner),
-            work: Condvar::new(),
-            queue_space: Condvar::new(),
-            on_fatal: Mutex::new(Some(on_fatal)),
+            state: Mutex::new(state),
+            wake_writer: Condvar::new(),
+            wake_callers: Condvar::new(),
+            on_fatal,
         }
     }
 
-    /// Locks the state. It is consistent even if a thread panicked while it held the lock, because each change is
-    /// complete before anything that can panic.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn enqueue(&self, mut inner: MutexGuard<'_, Inner>, operation: Operation) {
-        inner.enqueue(operation);
-        let wake = match inner.writer {
-            WriterState::Running => false,
-            WriterState::TimedWait => inner.is_due(),
-            WriterState::Waiting => true,
-        };
-        if wake {
-            inner.writer = WriterState::Running;
+    /// Waits for space in the queue, applies `update` to the log in memory, and queues the operation that `update`
+    /// returns. An error is both returned and passed to `done`.
+    pub(super) fn submit(
+        &self,
+        done: Option<Done>,
+        update: impl FnOnce(&mut State) -> Result<Option<Operation>, StorageError>,
+    ) -> Result<(), StorageError> {
+        let mut state = self.state.lock();
+        while (state.queue.len() >= QUEUE_MAX_WRITES || state.queued_bytes >= QUEUE_MAX_BYTES) && !state.is_closing {
+            self.wake_callers.wait(&mut state);
         }
-        // The writer would otherwise wake up only to wait for the lock.
-        drop(inner);
-        if wake {
-            self.work.notify_one();
-        }
-    }
-
-    /// Rejects new operations. Those that are waiting are still written.
-    pub(super) fn close(&self) {
-        self.lock().closing = true;
-        self.work.notify_all();
-        self.queue_space.notify_all();
-    }
-
-    /// Stops the store permanently. Reports the first failure, and fails all waiting operations.
-    pub(super) fn fail(&self, error: &StorageError) {
-        let waiting = {
-            let mut inner = self.lock();
-            if inner.failed.is_some() {
-                return;
+        match state.check_running().and_then(|()| update(&mut state)) {
+            Ok(Some(operation)) => state.enqueue(operation, done),
+            Ok(None) => return Ok(()),
+            Err(error) => {
+                drop(state);
+                if let Some(done) = done {
+                    done(Err(error.clone()));
+                }
+                return Err(error);
             }
-            inner.failed = Some(error.clone());
-            inner.needing_sync = 0;
-            inner.queued_bytes = 0;
-            std::mem::take(&mut inner.queue)
-        };
-        self.queue_space.notify_all();
-        self.work.notify_all();
-        let on_fatal = self.on_fatal.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(on_fatal) = on_fatal {
-            on_fatal(error.clone());
         }
-        let stopped = StorageError::Stopped(Arc::new(error.clone()));
-        confirm(waiting, &Err(stopped));
+        if state.is_writer_idle || state.is_batch_due() {
+            drop(state);
+            self.wake_writer.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Rejects new writes. The writer thread exits when it has drained the queue.
+    pub(super) fn close(&self) {
+        self.state.lock().is_closing = true;
+        self.wake_writer.notify_all();
+        self.wake_callers.notify_all();
+    }
+
+    /// Stops the store permanently. Reports the first failure, and fails all queued writes.
+    pub(super) fn fail(&self, error: &StorageError) {
+        let mut state = self.state.lock();
+        if state.failure.is_some() {
+            return;
+        }
+        state.failure = Some(error.clone());
+        state.queued_bytes = 0;
+        let writes = std::mem::take(&mut state.queue);
+        drop(state);
+        self.close();
+        (self.on_fatal)(error.clone());
+        run_callbacks(writes, &Err(StorageError::Stopped(Arc::new(error.clone()))));
     }
 
     /// Runs the writer thread until the store is closed and everything is written, or until the first failure.
-    pub(super) fn run_writer(&self, location: &DatabaseLocation) {
-        let outcome = panic::catch_unwind(AssertUnwindSafe(|| while self.write_next(location) {}));
-        if outcome.is_err() {
-            self.fail(&StorageError::Misused("a callback panicked on the log writer thread"));
+    pub(super) fn run_writer(&self, config: &DatabaseConfig) {
+        database::disable_perf_counters();
+        let mut batch = Vec::new();
+        while let Some(mut state) = self.wait_for_batch() {
+            state.take_batch(&mut batch);
+            let sync = state.is_closing || batch.iter().any(QueuedWrite::needs_sync);
+            drop(state);
+            self.wake_callers.notify_all();
+
+            let result = self.write_with_retry(config, &batch, sync);
+            let mut state = self.state.lock();
+            state.batch_queued_at = None;
+            if let Some(last) = batch.last().filter(|_| sync && result.is_ok()) {
+                state.log.mark_durable(last.sequence);
+            }
+            drop(state);
+            if let Err(error) = &result {
+                self.fail(error);
+            }
+            run_callbacks(batch.drain(..), &result);
         }
-        let database = self.lock().database.clone();
+        let database = self.state.lock().database.take();
         if let Some(database) = database {
-            database.stop();
+            database.stop_background_work();
         }
-        let mut inner = self.lock();
-        inner.closing = true;
-        let database = inner.take_database();
-        drop(inner);
-        drop(database);
     }
 
-    /// Waits until a batch is due, or the store has failed.
-    fn wait_until_due(&self) -> MutexGuard<'_, Inner> {
-        let mut inner = self.lock();
-        // The commit marker usually follows the records soon. With a timed wait, the writer needn't be woken for it.
-        let mut marker_may_follow = true;
-        while !inner.is_due() && inner.failed.is_none() {
-            let wait = match inner.deferred_wait() {
-                None if marker_may_follow => Some(DEFERRED_MAX_WAIT),
-                wait => wait,
-            };
-            inner = match wait {
-                Some(Duration::ZERO) => break,
-                Some(wait) => {
-                    inner.writer = WriterState::TimedWait;
-                    let waited = self.work.wait_timeout(inner, wait);
-                    waited.unwrap_or_else(PoisonError::into_inner).0
-                }
-                None => {
-                    inner.writer = WriterState::Waiting;
-                    self.work.wait(inner).unwrap_or_else(PoisonError::into_inner)
-                }
-            };
-            marker_may_follow = false;
+    /// Waits until a batch is due. Returns `None` if the store is closing and the queue is empty.
+    fn wait_for_batch(&self) -> Option<MutexGuard<'_, State>> {
+        let mut state = self.state.lock();
+        // A commit marker usually follows an append. Sleeping with a timeout saves waking this thread for the marker.
+        if state.queue.is_empty() && !state.is_closing {
+            self.wake_writer.wait_for(&mut state, DEFERRED_MAX_DELAY);
         }
-        inner.writer = WriterState::Running;
-        inner
-    }
-
-    /// Writes one batch. Returns false if the writer thread must exit.
-    fn write_next(&self, location: &DatabaseLocation) -> bool {
-        let (batch, last, wanted) = {
-            let mut inner = self.wait_until_due();
-            if inner.failed.is_some() {
-                return false;
-            }
-            let batch = inner.take_batch();
-            inner.writing_since = Some(oldest_needing_sync(batch.iter()).unwrap_or_else(Instant::now));
-            (
-                batch,
-                inner.closing && inner.queue.is_empty(),
-                inner.queue_space_waiters > 0,
-            )
-        };
-        if wanted {
-            self.queue_space.notify_all();
-        }
-        let Some(newest) = batch.last().map(|waiting| waiting.sequence) else {
-            self.lock().writing_since = None;
-            return !last;
-        };
-
-        let sync = last || batch.iter().any(|waiting| waiting.operation.needs_sync());
-        let written = self.write(location, &batch, sync);
-        {
-            let mut inner = self.lock();
-            inner.writing_since = None;
-            if sync && written.is_ok() {
-                inner.log.synced(newest);
+        while !state.is_batch_due() {
+            let deadline = state.queue.front().map(|write| write.queued_at + DEFERRED_MAX_DELAY);
+            state.is_writer_idle = deadline.is_none();
+            match deadline {
+                Some(deadline) if self.wake_writer.wait_until(&mut state, deadline).timed_out() => break,
+                Some(_) => {}
+                None => self.wake_writer.wait(&mut state),
             }
         }
-        if let Err(error) = &written {
-            self.fail(error);
-        }
-        confirm(batch, &written);
-        written.is_ok() && !last
+        state.is_writer_idle = false;
+        (!state.queue.is_empty()).then_some(state)
     }
 
     /// Writes a batch. If the disk is full, waits for space and writes it again.
-    fn write(&self, location: &DatabaseLocation, batch: &[QueuedOperation], sync: bool) -> Result<(), StorageError> {
+    fn write_with_retry(&self, config: &DatabaseConfig, batch: &[QueuedWrite], sync: bool) -> Result<(), StorageError> {
+        let mut result = self.write(batch, sync);
         let mut is_retry = false;
-        loop {
-            let database = self.lock().database.clone().ok_or(StorageError::Closed)?;
-            let written = write(&database, batch, sync);
-            drop(database);
-            match written {
-                Err(error) if error.is_disk_full() => {
-                    self.recover_from_full_disk(location, &error, is_retry)?;
-                    is_retry = true;
-                }
-                written => {
-                    if is_retry {
-                        self.end_recovery();
+        while let Some(error) = result.as_ref().err().filter(|error| error.is_disk_full()) {
+            self.recover_from_full_disk(config, error, is_retry)?;
+            is_retry = true;
+            result = self.write(batch, sync);
+        }
+        if is_retry {
+            self.finish_recovery();
+        }
+        result
+    }
+
+    fn write(&self, writes: &[QueuedWrite], sync: bool) -> Result<(), StorageError> {
+        let database = self.state.lock().database.clone().ok_or(StorageError::Closed)?;
+        let mut batch = database.batch(writes.iter().map(|write| write.bytes).sum());
+        let mut delete_before = None;
+        for write in writes {
+            match &write.operation {
+                Operation::Append { records, new_start } => {
+                    if let Some(start) = new_start {
+                        batch.put_start(*start);
                     }
-                    return written;
+                    records.iter().for_each(|record| batch.put(record));
                 }
+                Operation::Truncate(range) => batch.delete(range),
+                Operation::Purge {
+                    new_start,
+                    marker,
+                    delete_range,
+                } => {
+                    batch.put_start(*new_start);
+                    batch.put_marker(Marker::Purged.key(), marker);
+                    if !delete_range.is_empty() {
+                        batch.delete(delete_range);
+                        delete_before = Some(delete_range.end);
+                    }
+                }
+                Operation::SetMarker(marker, bytes) => batch.put_marker(marker.key(), bytes),
             }
         }
+        database.write(batch, sync)?;
+        self.state.lock().syncs += u64::from(sync);
+        delete_before.map_or(Ok(()), |end| database.delete_files_before(end))
     }
 }
 
-fn write(database: &Database, waiting: &[QueuedOperation], sync: bool) -> Result<(), StorageError> {
-    let mut batch = database.batch(waiting.iter().map(|waiting| waiting.bytes).sum());
-    for waiting in waiting {
-        waiting.operation.write_to(&mut batch);
-    }
-    database.write(batch, sync)?;
-    let purged = waiting.iter().filter_map(|waiting| match &waiting.operation {
-        Operation::Purge { delete, .. } if !delete.is_empty() => Some(delete.end),
-        _ => None,
-    });
-    purged.max().map_or(Ok(()), |end| database.delete_files_before(end))
-}
-
-fn confirm(waiting: impl IntoIterator<Item = QueuedOperation>, outcome: &Result<(), StorageError>) {
-    for waiting in waiting {
-        if let Some(done) = waiting.operation.into_done() {
-            done(outcome.clone());
-        }
+fn run_callbacks(writes: impl IntoIterator<Item = QueuedWrite>, result: &Result<(), StorageError>) {
+    for done in writes.into_iter().filter_map(|write| write.done) {
+        done(result.clone());
     }
 }

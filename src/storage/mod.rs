@@ -6,7 +6,7 @@
 //!   identity           the node and cluster that the directory belongs to (identity.rs)
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
 //!   log/               RocksDB database with the log records and markers (database.rs, record.rs)
-//!   reserve            space that is released for the log when the disk is full (reserve.rs)
+//!   reserve            space that is released for the log when the disk is full (data_dir.rs)
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
 //! ```
 //!
@@ -33,7 +33,6 @@ mod log_storage;
 mod log_store;
 mod log_writer;
 mod record;
-mod reserve;
 mod snapshot_file;
 mod snapshot_store;
 mod wal;
@@ -42,10 +41,10 @@ pub use data_dir::DataDir;
 pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;
 pub use log_storage::LogStorage;
-pub use log_store::{LogLimits, LogStore, Pressure};
+pub use log_store::{LogLimits, LogStats, LogStore};
 pub use log_writer::Done;
 pub use record::{Marker, Record};
-pub use snapshot_file::{SnapshotBytes, SnapshotFile, SnapshotReader};
+pub use snapshot_file::{SnapshotBytes, SnapshotFile};
 pub use snapshot_store::{ReceivedSnapshot, SnapshotStore, SnapshotWriter};
 
 /// Checks that the latest snapshot covers all purged log records, so that no part of the history is missing. Must be
@@ -54,19 +53,16 @@ pub use snapshot_store::{ReceivedSnapshot, SnapshotStore, SnapshotWriter};
 /// # Errors
 /// [`OpenError::Corrupt`] if the snapshot is missing or too old.
 pub fn verify_no_gap(log: &LogStore, snapshots: &SnapshotStore) -> Result<(), OpenError> {
-    let Some(purged) = log.purged_through() else {
+    let Some(last_purged) = log.purged_through() else {
         return Ok(());
     };
     let problem = match snapshots.latest() {
-        Some(latest) if latest.index >= purged => return Ok(()),
+        Some(latest) if latest.index >= last_purged => return Ok(()),
         Some(latest) => format!(
-            "the log was purged through index {purged}, but the latest snapshot ends at index {}",
+            "the log was purged through index {last_purged}, but the latest snapshot ends at index {}",
             latest.index
         ),
-        None => format!("the log was purged through index {purged}, but there is no snapshot"),
+        None => format!("the log was purged through index {last_purged}, but there is no snapshot"),
     };
-    Err(OpenError::Corrupt(Corruption::new(
-        snapshots.directory().display().to_string(),
-        problem,
-    )))
+    Err(OpenError::corrupt(snapshots.directory().display(), problem))
 }

@@ -30,7 +30,7 @@ pub struct Record {
     pub bytes: Bytes,
 }
 
-/// A small value beside the log. Markers are written in order with the records.
+/// A small value that is stored alongside the log. Markers are written in order with the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marker {
     /// The latest vote of this node.
@@ -44,6 +44,7 @@ pub enum Marker {
 }
 
 impl Marker {
+    /// All markers, in the order of their declaration.
     pub(super) const ALL: [Self; 4] = [Self::Vote, Self::Committed, Self::Purged, Self::Acknowledged];
 
     pub(super) fn key(self) -> [u8; 1] {
@@ -54,19 +55,9 @@ impl Marker {
             Self::Acknowledged => *b"a",
         }
     }
-
-    /// Returns the position in arrays with the order of [`Marker::ALL`].
-    pub(super) fn position(self) -> usize {
-        match self {
-            Self::Vote => 0,
-            Self::Committed => 1,
-            Self::Purged => 2,
-            Self::Acknowledged => 3,
-        }
-    }
 }
 
-/// The key of a value that only this module uses: the index at which the log starts.
+/// The key under which the first index of the log is stored.
 pub(super) const START_KEY: [u8; 1] = *b"s";
 
 /// Returns the key of a record.
@@ -79,7 +70,7 @@ pub(super) fn log_index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.try_into().ok()?))
 }
 
-/// Encodes a value into `buffer`, and replaces what was in it.
+/// Encodes a value into `buffer`, replacing its contents.
 pub(super) fn encode(buffer: &mut Vec<u8>, key: &[u8], bytes: &[u8]) {
     buffer.clear();
     buffer.reserve(HEADER_BYTES + bytes.len());

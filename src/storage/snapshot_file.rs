@@ -12,11 +12,13 @@
 
 use std::{
     fs::File,
-    io::{self, Read},
+    io::{self, BufReader, Read},
     os::unix::fs::FileExt,
     path::PathBuf,
     sync::Arc,
 };
+
+use bytes::Buf as _;
 
 use super::error::Corruption;
 
@@ -24,8 +26,7 @@ use super::error::Corruption;
 pub(super) const FOOTER_BYTES: usize = 24;
 const MAGIC: [u8; 8] = *b"RosterSn";
 const FORMAT: u32 = 1;
-/// The number of bytes that are read at once.
-const READ_BYTES: usize = 64 << 10;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// The footer of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,10 +38,9 @@ pub(super) struct Footer {
 impl Footer {
     /// Creates the footer for a body with this length and checksum.
     pub(super) fn new(body_bytes: u64, body_checksum: u32) -> Self {
-        Self {
-            body_bytes,
-            checksum: finish(body_bytes, body_checksum),
-        }
+        let checksum = crc32c::crc32c_append(body_checksum, &body_bytes.to_le_bytes());
+        let checksum = crc32c::crc32c_append(checksum, &FORMAT.to_le_bytes());
+        Self { body_bytes, checksum }
     }
 
     pub(super) fn to_bytes(self) -> [u8; FOOTER_BYTES] {
@@ -54,15 +54,13 @@ impl Footer {
 
     /// Parses the footer of a file with `file_bytes` bytes.
     pub(super) fn from_bytes(bytes: &[u8; FOOTER_BYTES], file_bytes: u64) -> Result<Self, String> {
-        let (body_bytes, rest) = bytes.split_first_chunk().expect("8 of 24 bytes");
-        let (checksum, rest) = rest.split_first_chunk().expect("4 of 16 bytes");
-        let (format, magic) = rest.split_first_chunk().expect("4 of 12 bytes");
+        let mut rest = &bytes[..];
         let footer = Self {
-            body_bytes: u64::from_le_bytes(*body_bytes),
-            checksum: u32::from_le_bytes(*checksum),
+            body_bytes: rest.get_u64_le(),
+            checksum: rest.get_u32_le(),
         };
-        let format = u32::from_le_bytes(*format);
-        if magic != MAGIC {
+        let format = rest.get_u32_le();
+        if rest != MAGIC {
             return Err("missing footer".to_owned());
         }
         if format != FORMAT {
@@ -78,14 +76,9 @@ impl Footer {
     }
 
     /// Returns whether this is the footer of a body with this checksum.
-    pub(super) fn fits(self, body_checksum: u32) -> bool {
-        self.checksum == finish(self.body_bytes, body_checksum)
+    pub(super) fn matches(self, body_checksum: u32) -> bool {
+        self == Self::new(self.body_bytes, body_checksum)
     }
-}
-
-fn finish(body_bytes: u64, body_checksum: u32) -> u32 {
-    let checksum = crc32c::crc32c_append(body_checksum, &body_bytes.to_le_bytes());
-    crc32c::crc32c_append(checksum, &FORMAT.to_le_bytes())
 }
 
 /// A complete snapshot. Its file stays open, so it remains readable after a newer snapshot has replaced it.
@@ -104,16 +97,16 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Returns a reader for the body, which also verifies the checksum. Reading blocks.
+    /// Returns a blocking reader for the body. It verifies the checksum before it returns the last bytes, so after an
+    /// error, the caller must discard everything that it has read.
     #[must_use]
-    pub fn read(&self) -> SnapshotReader {
-        SnapshotReader {
+    pub fn read(&self) -> impl Read + Send + use<> {
+        let reader = BodyReader {
             snapshot: self.clone(),
             position: 0,
             checksum: 0,
-            buffer: Vec::new(),
-            taken: 0,
-        }
+        };
+        BufReader::with_capacity(READ_BUFFER_BYTES, reader)
     }
 
     /// Returns a reader for the whole file, including the footer. It is used to send the snapshot to another node,
@@ -127,52 +120,25 @@ impl SnapshotFile {
     }
 }
 
-/// Reads the body of a snapshot. The checksum is verified before the last part is returned, so after an error, the
-/// caller must discard everything that it has read.
-#[derive(Debug)]
-pub struct SnapshotReader {
+struct BodyReader {
     snapshot: SnapshotFile,
     position: u64,
     checksum: u32,
-    buffer: Vec<u8>,
-    taken: usize,
 }
 
-impl SnapshotReader {
-    fn fill(&mut self) -> io::Result<()> {
+impl Read for BodyReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let footer = self.snapshot.footer;
-        let left = footer.body_bytes - self.position;
-        let bytes = usize::try_from(left).map_or(READ_BYTES, |left| left.min(READ_BYTES));
-        self.taken = 0;
-        // After a failed read, the buffer must not contain anything that looks like data.
-        self.buffer.clear();
-        let mut piece = vec![0; bytes];
-        self.snapshot.file.read_exact_at(&mut piece, self.position)?;
-        let checksum = crc32c::crc32c_append(self.checksum, &piece);
-        let position = self.position + bytes as u64;
-        if position == footer.body_bytes && !footer.fits(checksum) {
-            let place = self.snapshot.path.display().to_string();
-            let corruption = Corruption::new(place, "snapshot checksum mismatch");
+        let remaining = usize::try_from(footer.body_bytes - self.position).unwrap_or(usize::MAX);
+        let length = remaining.min(buffer.len());
+        self.snapshot.file.read_exact_at(&mut buffer[..length], self.position)?;
+        self.checksum = crc32c::crc32c_append(self.checksum, &buffer[..length]);
+        self.position += length as u64;
+        if length == remaining && !footer.matches(self.checksum) {
+            let corruption = Corruption::new(self.snapshot.path.display(), "snapshot checksum mismatch");
             return Err(io::Error::new(io::ErrorKind::InvalidData, corruption));
         }
-        self.checksum = checksum;
-        self.position = position;
-        self.buffer = piece;
-        Ok(())
-    }
-}
-
-impl Read for SnapshotReader {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let is_new = self.position == 0;
-        if self.taken == self.buffer.len() && (is_new || self.position < self.snapshot.footer.body_bytes) {
-            self.fill()?;
-        }
-        let ready = &self.buffer[self.taken..];
-        let bytes = ready.len().min(into.len());
-        into[..bytes].copy_from_slice(&ready[..bytes]);
-        self.taken += bytes;
-        Ok(bytes)
+        Ok(length)
     }
 }
 
@@ -184,8 +150,8 @@ pub struct SnapshotBytes {
 }
 
 impl Read for SnapshotBytes {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.snapshot.file.read_at(into, self.position)?;
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.snapshot.file.read_at(buffer, self.position)?;
         self.position += bytes as u64;
         Ok(bytes)
     }
@@ -201,15 +167,15 @@ mod tests {
         let footer = Footer::new(body.len() as u64, crc32c::crc32c(body));
         let file_bytes = (body.len() + FOOTER_BYTES) as u64;
         assert_eq!(Footer::from_bytes(&footer.to_bytes(), file_bytes), Ok(footer));
-        assert!(footer.fits(crc32c::crc32c(body)));
-        assert!(!footer.fits(crc32c::crc32c(b"another state at that index")));
+        assert!(footer.matches(crc32c::crc32c(body)));
+        assert!(!footer.matches(crc32c::crc32c(b"another state at that index")));
         assert!(Footer::from_bytes(&footer.to_bytes(), file_bytes + 1).is_err());
         for bit in 0..FOOTER_BYTES * 8 {
             let mut damaged = footer.to_bytes();
             damaged[bit / 8] ^= 1 << (bit % 8);
             let read = Footer::from_bytes(&damaged, file_bytes);
             assert!(
-                read.is_err() || read.is_ok_and(|read| !read.fits(crc32c::crc32c(body))),
+                read.is_err() || read.is_ok_and(|read| !read.matches(crc32c::crc32c(body))),
                 "bit {bit}"
             );
         }

@@ -20,127 +20,120 @@
 use std::{
     fs::{self, File},
     io::{self, Read},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
-use super::error::{Corruption, OpenError};
+use super::error::{Context as _, OpenError};
 
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 const CHECKSUM_MASK: u32 = 0xa282_ead8;
 
-/// Returns the write-ahead logs in the directory of a database, oldest first.
-pub(super) fn files(directory: &Path) -> Result<Vec<PathBuf>, OpenError> {
-    let entries = fs::read_dir(directory).map_err(|error| OpenError::io(directory, "list", error))?;
-    let mut numbered = Vec::new();
-    for entry in entries {
-        let path = entry.map_err(|error| OpenError::io(directory, "list", error))?.path();
-        if path.extension().is_some_and(|extension| extension == "log") {
-            let number = path
-                .file_stem()
-                .and_then(|stem| stem.to_str())
-                .and_then(|stem| stem.parse::<u64>().ok());
-            numbered.extend(number.map(|number| (number, path)));
-        }
-    }
-    numbered.sort();
-    Ok(numbered.into_iter().map(|(_, path)| path).collect())
-}
-
-/// Checks all write-ahead logs in a directory. Returns the location of the newest log's torn tail, if any.
+/// Checks all write-ahead logs of a database. Returns the location of the newest log's torn tail, if any.
 ///
 /// # Errors
-/// [`OpenError::Corrupt`] with the file and the offset, if a log is damaged anywhere but at its end.
-pub(super) fn inspect(directory: &Path) -> Result<Option<String>, OpenError> {
-    let mut torn = None;
-    for path in files(directory)? {
-        let opened = File::open(&path).and_then(read);
-        let place = |offset| format!("{}, offset {offset}", path.display());
-        match opened.map_err(|error| OpenError::io(&path, "read", error))? {
-            Verdict::Whole => torn = None,
-            Verdict::Torn { offset } => torn = Some(place(offset)),
-            Verdict::Damaged { offset, later } => {
-                return Err(OpenError::Corrupt(Corruption::new(
-                    place(offset),
-                    format!("damaged record in the write-ahead log, with a valid one after it at offset {later}"),
-                )));
-            }
+/// [`OpenError::Corrupt`] if a log is damaged anywhere but at its end, or if `must_exist` is set and there is no log.
+pub(super) fn verify(directory: &Path, must_exist: bool) -> Result<Option<String>, OpenError> {
+    let file_number = |path: &Path| path.file_name()?.to_str()?.strip_suffix(".log")?.parse::<u64>().ok();
+    let mut files = Vec::new();
+    if directory.try_exists().context("access", directory)? {
+        for entry in fs::read_dir(directory).context("list", directory)? {
+            let path = entry.context("list", directory)?.path();
+            files.extend(file_number(&path).map(|number| (number, path)));
         }
     }
-    Ok(torn)
+    // RocksDB creates a new write-ahead log before it removes the old one, so a database always has at least one.
+    if must_exist && files.is_empty() {
+        let problem = "the write-ahead log is missing: there is no *.log file";
+        return Err(OpenError::corrupt(directory.display(), problem));
+    }
+    files.sort();
+    let mut torn_tail = None;
+    for (_, path) in files {
+        let location = |offset| format!("{}, offset {offset}", path.display());
+        torn_tail = match File::open(&path).and_then(read).context("read", &path)? {
+            Verdict::Intact => None,
+            Verdict::Torn { offset } => Some(location(offset)),
+            Verdict::Damaged { offset, next_valid } => {
+                let problem = format!("damaged write-ahead log record, followed by a valid one at offset {next_valid}");
+                return Err(OpenError::corrupt(location(offset), problem));
+            }
+        };
+    }
+    Ok(torn_tail)
 }
 
 /// The result of checking a write-ahead log.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    Whole,
+    Intact,
     /// The first unreadable record starts at `offset`, and no readable one starts after it.
     Torn {
         offset: u64,
     },
-    /// The first unreadable record starts at `offset`, but a readable one starts at `later`.
+    /// The first unreadable record starts at `offset`, but a readable one starts at `next_valid`.
     Damaged {
         offset: u64,
-        later: u64,
+        next_valid: u64,
     },
 }
 
 /// Checks one write-ahead log.
 pub(super) fn read(mut file: impl Read) -> io::Result<Verdict> {
     let mut block = Vec::with_capacity(BLOCK_BYTES);
-    let mut base = 0_u64;
-    let mut broken: Option<u64> = None;
+    let mut block_offset = 0_u64;
+    let mut first_invalid: Option<u64> = None;
     loop {
         block.clear();
         file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)?;
         if block.is_empty() {
-            return Ok(broken.map_or(Verdict::Whole, |offset| Verdict::Torn { offset }));
+            return Ok(first_invalid.map_or(Verdict::Intact, |offset| Verdict::Torn { offset }));
         }
-        let begins = match broken {
+        let record_start = match first_invalid {
             // The damage may hide where the next record starts in the same block. But each block starts with a record.
-            Some(_) => walk(&block).0,
-            None => match walk(&block) {
+            Some(_) => scan_block(&block).0,
+            None => match scan_block(&block) {
                 (_, None) => None,
                 (_, Some(position)) => {
-                    broken = Some(base + position as u64);
-                    (position + 1..block.len()).find(|&later| begins_record(&block[later..]))
+                    first_invalid = Some(block_offset + position as u64);
+                    (position + 1..block.len()).find(|&next_valid| is_record_start(&block[next_valid..]))
                 }
             },
         };
-        if let (Some(offset), Some(later)) = (broken, begins) {
+        if let (Some(offset), Some(next_valid)) = (first_invalid, record_start) {
             return Ok(Verdict::Damaged {
                 offset,
-                later: base + later as u64,
+                next_valid: block_offset + next_valid as u64,
             });
         }
-        base += block.len() as u64;
+        block_offset += block.len() as u64;
     }
 }
 
 /// Walks through the records of a block. Returns the position at which the first logical record starts, and the
 /// position of the first data that isn't a valid record.
-fn walk(block: &[u8]) -> (Option<usize>, Option<usize>) {
-    let mut begins = None;
+fn scan_block(block: &[u8]) -> (Option<usize>, Option<usize>) {
+    let mut record_start = None;
     let mut position = 0;
     while position < block.len() {
         let rest = &block[position..];
         if BLOCK_BYTES - position < HEADER_BYTES {
             let padding = rest.iter().all(|&byte| byte == 0);
-            return (begins, (!padding).then_some(position));
+            return (record_start, (!padding).then_some(position));
         }
-        let Some(bytes) = record_bytes(rest) else {
-            return (begins, Some(position));
+        let Some(bytes) = record_length(rest) else {
+            return (record_start, Some(position));
         };
-        if begins_record(rest) {
-            begins = begins.or(Some(position));
+        if is_record_start(rest) {
+            record_start = record_start.or(Some(position));
         }
         position += bytes;
     }
-    (begins, None)
+    (record_start, None)
 }
 
 /// Returns the length of the valid physical record at the start of `bytes`, including its header.
-fn record_bytes(bytes: &[u8]) -> Option<usize> {
+fn record_length(bytes: &[u8]) -> Option<usize> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>()?;
     let &[a, b, c, d, low, high, kind] = header;
     let payload = rest.get(..usize::from(u16::from_le_bytes([low, high])))?;
@@ -148,13 +141,13 @@ fn record_bytes(bytes: &[u8]) -> Option<usize> {
         return None;
     }
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
-    let masked = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK);
-    (masked == u32::from_le_bytes([a, b, c, d])).then_some(HEADER_BYTES + payload.len())
+    let masked_checksum = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK);
+    (masked_checksum == u32::from_le_bytes([a, b, c, d])).then_some(HEADER_BYTES + payload.len())
 }
 
 /// Returns whether a logical record starts here, either as a whole or with its first part.
-fn begins_record(bytes: &[u8]) -> bool {
-    matches!(bytes.get(HEADER_BYTES - 1), Some(1 | 2)) && record_bytes(bytes).is_some()
+fn is_record_start(bytes: &[u8]) -> bool {
+    matches!(bytes.get(HEADER_BYTES - 1), Some(1 | 2)) && record_length(bytes).is_some()
 }
 
 #[cfg(test)]
@@ -163,8 +156,8 @@ mod tests {
 
     fn put(log: &mut Vec<u8>, kind: u8, payload: &[u8]) {
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
-        let masked = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK);
-        log.extend_from_slice(&masked.to_le_bytes());
+        let masked_checksum = checksum.rotate_right(15).wrapping_add(CHECKSUM_MASK);
+        log.extend_from_slice(&masked_checksum.to_le_bytes());
         log.extend_from_slice(&u16::try_from(payload.len()).unwrap().to_le_bytes());
         log.push(kind);
         log.extend_from_slice(payload);
@@ -189,7 +182,7 @@ mod tests {
     #[test]
     fn valid_log_and_torn_tails_are_accepted() {
         let log = log();
-        assert_eq!(read(&log[..]).unwrap(), Verdict::Whole);
+        assert_eq!(read(&log[..]).unwrap(), Verdict::Intact);
         for cut in (0..log.len()).step_by(41) {
             let verdict = read(&log[..cut]).unwrap();
             assert!(!matches!(verdict, Verdict::Damaged { .. }), "cut at {cut}: {verdict:?}");
@@ -204,12 +197,12 @@ mod tests {
             for bit in [0, 7] {
                 let mut damaged = log.clone();
                 damaged[position] ^= 1 << bit;
-                let Verdict::Damaged { offset, later } = read(&damaged[..]).unwrap() else {
+                let Verdict::Damaged { offset, next_valid } = read(&damaged[..]).unwrap() else {
                     panic!("the flip of bit {bit} in byte {position} was not detected");
                 };
                 assert!(
-                    offset <= position as u64 && later > position as u64,
-                    "{offset} {position} {later}"
+                    offset <= position as u64 && next_valid > position as u64,
+                    "{offset} {position} {next_valid}"
                 );
             }
         }

@@ -10,6 +10,7 @@ use std::{
 
 use tracing_subscriber::{
     EnvFilter,
+    filter::ParseError,
     fmt::{self, format::FmtSpan},
     layer::SubscriberExt as _,
     util::SubscriberInitExt as _,
@@ -25,71 +26,36 @@ const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=erro
 /// The log output of this process, once logging has started.
 static OUTPUT: OnceLock<LogOutput> = OnceLock::new();
 
-/// Checks a filter.
-///
-/// # Errors
-/// The filter is invalid.
-pub fn check(filter: Option<&str>) -> Result<(), String> {
-    parse(filter).map(drop)
+/// Returns the default filter, extended with directives such as `info,roster=debug`.
+pub(crate) fn parse_filter(directives: &str) -> Result<EnvFilter, ParseError> {
+    EnvFilter::try_new(format!("{DEFAULT_FILTER},{directives}"))
 }
 
-fn parse(filter: Option<&str>) -> Result<EnvFilter, String> {
-    let text = filter.map_or_else(
-        || DEFAULT_FILTER.to_owned(),
-        |filter| format!("{DEFAULT_FILTER},{filter}"),
-    );
-    EnvFilter::try_new(&text).map_err(|error| format!("--log {}: {error}", filter.unwrap_or_default()))
-}
-
-/// Starts logging. `filter` extends the default filter, for example with `roster=debug,info`. Dropping the
-/// returned value flushes the log.
-///
-/// # Errors
-/// The filter is invalid, or logging has already started.
-pub fn start(filter: Option<&str>, json: bool) -> Result<LogGuard, String> {
-    let filter = parse(filter)?;
-    let output = LogOutput::default();
-    let writer = {
-        let output = output.clone();
-        move || output.clone()
-    };
+/// Starts logging. The caller must call [`flush`] before the process exits.
+pub(crate) fn start(filter: EnvFilter, json: bool) -> io::Result<()> {
+    let output = LogOutput::start(io::stderr())?;
+    OUTPUT.get_or_init(|| output);
     let registry = tracing_subscriber::registry().with(filter);
     // Each span logs its duration when it closes. Roster's spans are all at level `debug`.
-    let layer = fmt::layer().with_span_events(FmtSpan::CLOSE).with_writer(writer);
-    let started = if json {
+    let layer = fmt::layer().with_span_events(FmtSpan::CLOSE).with_writer(|| Stderr);
+    let result = if json {
         registry.with(layer.json().flatten_event(true)).try_init()
     } else {
         registry.with(layer.with_ansi(io::stderr().is_terminal())).try_init()
     };
-    started.map_err(|error| error.to_string())?;
-    output
-        .start(io::stderr())
-        .map_err(|error| format!("could not start the log output thread: {error}"))?;
-    OUTPUT.get_or_init(|| output);
-    Ok(LogGuard(()))
-}
-
-/// Writes all waiting log lines when it is dropped.
-#[derive(Debug)]
-#[must_use = "lines may be lost when the process ends"]
-pub struct LogGuard(());
-
-impl Drop for LogGuard {
-    fn drop(&mut self) {
-        flush();
-    }
+    result.map_err(io::Error::other)
 }
 
 /// Returns the number of log lines that were dropped because stderr wasn't read in time.
 #[must_use]
 pub fn dropped_lines() -> u64 {
-    OUTPUT.get().map_or(0, LogOutput::dropped)
+    OUTPUT.get().map_or(0, LogOutput::dropped_lines)
 }
 
 /// Waits until all lines are written, but at most one second.
 pub fn flush() {
     // After a timeout, stderr isn't being read, and the lines are lost.
-    let _timed_out = Stderr.flush();
+    let _ = Stderr.flush();
 }
 
 /// The stderr of this process. Once logging has started, writes use the queue of the log and never block.
@@ -118,9 +84,9 @@ pub fn abort_on_panic() {
         if backtrace.status() == BacktraceStatus::Captured {
             text.push_str(&format!("{backtrace}\n"));
         }
-        // The process must end even if stderr isn't being read.
-        let _unread = Stderr.write_all(text.as_bytes());
-        tracing::error!(%panic, "panic: this is a bug, and the process ends so that its supervisor can restart it");
+        // The process must abort even if stderr isn't being read.
+        let _ = Stderr.write_all(text.as_bytes());
+        tracing::error!(%panic, "aborting after a panic: this is a bug");
         flush();
         std::process::abort();
     }));

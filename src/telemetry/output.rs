@@ -1,75 +1,77 @@
 //! Writes log lines to stderr without blocking the threads that log.
 //!
 //! If stderr is a pipe that isn't being read, a write to it blocks forever. So a separate thread writes the lines.
-//! Those that it can't keep up with are dropped and counted.
+//! If that thread falls behind, lines are dropped and counted.
 
 use std::{
     io::{self, Write},
     sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     thread,
     time::Duration,
 };
 
+use parking_lot::{Condvar, Mutex};
+
 /// The maximum size of the lines that wait to be written, in bytes.
-const WAITING_MAX_BYTES: usize = 1 << 20;
+const BUFFER_MAX_BYTES: usize = 1 << 20;
 /// The maximum duration of a flush.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A writer that never blocks. Clones write to the same output.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct LogOutput(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     lines: Mutex<Lines>,
-    added: Condvar,
-    written: Condvar,
-    dropped: AtomicU64,
+    not_empty: Condvar,
+    write_finished: Condvar,
+    dropped_lines: AtomicU64,
 }
 
 #[derive(Default)]
 struct Lines {
-    waiting: Vec<u8>,
-    writing: bool,
+    buffer: Vec<u8>,
+    is_writing: bool,
 }
 
 impl LogOutput {
     /// Starts the thread that writes to `out`.
-    pub(super) fn start(&self, out: impl Write + Send + 'static) -> io::Result<()> {
-        let shared = Arc::clone(&self.0);
+    pub(super) fn start(out: impl Write + Send + 'static) -> io::Result<Self> {
+        let shared = Arc::new(Shared::default());
+        let output = Self(Arc::clone(&shared));
         let thread = thread::Builder::new().name("log-output".to_owned());
-        thread.spawn(move || shared.write_all(out)).map(drop)
+        thread.spawn(move || shared.run(out)).map(|_| output)
     }
 
-    /// Returns how many lines were dropped.
-    pub(super) fn dropped(&self) -> u64 {
-        self.0.dropped.load(Ordering::Relaxed)
+    pub(super) fn dropped_lines(&self) -> u64 {
+        self.0.dropped_lines.load(Ordering::Relaxed)
     }
 }
 
 /// Each write is one line, because the subscriber formats a whole event before it writes.
 impl Write for LogOutput {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut lines = self.0.lock();
-        if lines.waiting.len() + line.len() > WAITING_MAX_BYTES {
-            self.0.dropped.fetch_add(1, Ordering::Relaxed);
+        let mut lines = self.0.lines.lock();
+        if lines.buffer.len() + line.len() > BUFFER_MAX_BYTES {
+            self.0.dropped_lines.fetch_add(1, Ordering::Relaxed);
         } else {
-            lines.waiting.extend_from_slice(line);
+            lines.buffer.extend_from_slice(line);
             drop(lines);
-            self.0.added.notify_one();
+            self.0.not_empty.notify_one();
         }
         Ok(line.len())
     }
 
     /// Waits until all lines are written, but at most [`FLUSH_TIMEOUT`].
     fn flush(&mut self) -> io::Result<()> {
-        let is_busy = |lines: &mut Lines| lines.writing || !lines.waiting.is_empty();
-        let waited = self.0.written.wait_timeout_while(self.0.lock(), FLUSH_TIMEOUT, is_busy);
-        let (_lines, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-        if timeout.timed_out() {
+        let is_busy = |lines: &mut Lines| lines.is_writing || !lines.buffer.is_empty();
+        let mut lines = self.0.lines.lock();
+        let result = self.0.write_finished.wait_while_for(&mut lines, is_busy, FLUSH_TIMEOUT);
+        if result.timed_out() {
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())
@@ -77,39 +79,33 @@ impl Write for LogOutput {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write_all(&self, mut out: impl Write) {
-        let mut reported = 0;
+    fn run(&self, mut out: impl Write) {
+        let mut reported_lines = 0;
         loop {
             let lines = self.next_lines();
             if out.write_all(&lines).and_then(|()| out.flush()).is_err() {
                 let count = lines.iter().filter(|byte| **byte == b'\n').count();
-                self.dropped.fetch_add(count as u64, Ordering::Relaxed);
+                self.dropped_lines.fetch_add(count as u64, Ordering::Relaxed);
                 continue;
             }
-            let dropped = self.dropped.load(Ordering::Relaxed);
-            if dropped > reported {
+            let dropped_lines = self.dropped_lines.load(Ordering::Relaxed);
+            if dropped_lines > reported_lines {
                 tracing::warn!(
-                    lines = dropped - reported,
+                    lines = dropped_lines - reported_lines,
                     "log lines were dropped: stderr was not read in time"
                 );
-                reported = dropped;
+                reported_lines = dropped_lines;
             }
         }
     }
 
     fn next_lines(&self) -> Vec<u8> {
-        let mut lines = self.lock();
-        lines.writing = false;
-        self.written.notify_all();
-        while lines.waiting.is_empty() {
-            lines = self.added.wait(lines).unwrap_or_else(PoisonError::into_inner);
-        }
-        lines.writing = true;
-        std::mem::take(&mut lines.waiting)
+        let mut lines = self.lines.lock();
+        lines.is_writing = false;
+        self.write_finished.notify_all();
+        self.not_empty.wait_while(&mut lines, |lines| lines.buffer.is_empty());
+        lines.is_writing = true;
+        std::mem::take(&mut lines.buffer)
     }
 }
 
@@ -122,22 +118,21 @@ mod tests {
     #[test]
     fn unread_lines_are_dropped_and_counted() {
         let (reader, writer) = io::pipe().unwrap();
-        let mut output = LogOutput::default();
-        output.start(writer).unwrap();
+        let mut output = LogOutput::start(writer).unwrap();
         let line = format!("{}\n", "x".repeat(1_000));
-        let lines = 4 * WAITING_MAX_BYTES / line.len();
+        let lines = 4 * BUFFER_MAX_BYTES / line.len();
         for _ in 0..lines {
             output.write_all(line.as_bytes()).unwrap();
         }
         output.flush().unwrap_err();
-        let dropped = output.dropped();
-        assert!(dropped > 0);
+        let dropped_lines = output.dropped_lines();
+        assert!(dropped_lines > 0);
         // All other lines arrive once the pipe is read.
         let read = BufReader::new(reader)
             .lines()
-            .take(lines - usize::try_from(dropped).unwrap());
+            .take(lines - usize::try_from(dropped_lines).unwrap());
         assert!(read.map(|line| line.unwrap().len()).all(|length| length == 1_000));
         output.flush().unwrap();
-        assert_eq!(output.dropped(), dropped);
+        assert_eq!(output.dropped_lines(), dropped_lines);
     }
 }

@@ -4,7 +4,9 @@ use std::{fs, path::Path};
 
 use bytes::Bytes;
 use rocksdb::{DB, Options};
-use roster::storage::{DataDir, LogLimits, LogStore, Marker, OpenError, Record, SnapshotStore, verify_no_gap};
+use roster::storage::{
+    DataDir, LogLimits, LogStorage as _, LogStore, Marker, OpenError, Record, SnapshotStore, verify_no_gap,
+};
 
 use crate::support::*;
 
@@ -14,7 +16,7 @@ const RECORDS: u64 = 400;
 fn crashed_log() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    mark(&log, Marker::Vote, b"a vote").unwrap();
+    set_marker(&log, Marker::Vote, b"a vote").unwrap();
     for index in 0..RECORDS {
         append(&log, vec![record(index, 1)]).unwrap();
     }
@@ -29,8 +31,8 @@ fn write_ahead_log(directory: &Path) -> std::path::PathBuf {
 
 /// Checks that the log can't be opened because of damage, and that the error names all of `names`. Returns the error.
 fn check_corrupt(directory: &Path, names: &[&str]) -> String {
-    let opened = try_open(directory, LogLimits::default());
-    let error = opened.expect_err("damage is an error");
+    let result = try_open(directory, LogLimits::default());
+    let error = result.expect_err("corruption should be detected");
     assert!(matches!(error, OpenError::Corrupt(_)), "{error:?}");
     let message = error.to_string();
     for name in names {
@@ -81,14 +83,14 @@ fn write_ahead_log_corruption_is_reported_with_offset() {
     let wal = write_ahead_log(template.path());
     let name = wal.file_name().unwrap().to_str().unwrap();
     let length = usize::try_from(fs::metadata(&wal).unwrap().len()).unwrap();
-    let mut places = 0;
+    let mut positions = 0;
     for position in (0..length - 300).step_by(97) {
         flip_bit(&wal, position);
         check_corrupt(template.path(), &[name, "offset"]);
         flip_bit(&wal, position);
-        places += 1;
+        positions += 1;
     }
-    println!("checked {places} positions");
+    println!("checked {positions} positions");
     assert_eq!(open(template.path()).bounds(), (Some(0), Some(RECORDS - 1)));
 }
 
@@ -150,7 +152,7 @@ fn corruption_that_rocksdb_ignores_is_reported() {
 /// Returns a closed log whose records are mostly in table files.
 fn log_with_tables() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let log = open_with(directory.path(), SMALL);
+    let log = open_with(directory.path(), SMALL_LIMITS);
     for start in (0..10_000).step_by(100) {
         append(&log, records(start..start + 100, 1)).unwrap();
     }
@@ -269,7 +271,7 @@ fn corruption_found_by_read_stops_store() {
     let template = log_with_tables();
     let data_dir = DataDir::open(template.path()).unwrap();
     let (fatal, on_fatal) = fatal_counter();
-    let log = LogStore::open_with(&data_dir, SMALL, on_fatal).unwrap();
+    let log = LogStore::open_with(&data_dir, SMALL_LIMITS, on_fatal).unwrap();
     // Opening has checked every block, but the disk may return other data later.
     for table in files(&template.path().join("log"), "sst") {
         let length = fs::metadata(&table).unwrap().len();
@@ -277,12 +279,14 @@ fn corruption_found_by_read_stops_store() {
         let garbage = vec![0xa5; usize::try_from(length / 2).unwrap()];
         std::os::unix::fs::FileExt::write_all_at(&file, &garbage, 100).unwrap();
     }
-    let error = log.read(0..9_000, usize::MAX).expect_err("damage is found");
+    let error = log
+        .read(0..9_000, usize::MAX)
+        .expect_err("corruption should be detected");
     assert!(error.to_string().contains("log index"), "{error}");
     assert_eq!(fatal.load(std::sync::atomic::Ordering::SeqCst), 1);
-    let refused = append(&log, records(10_000..10_001, 1));
+    let result = append(&log, records(10_000..10_001, 1));
     assert!(
-        refused
+        result
             .expect_err("the store has stopped")
             .to_string()
             .contains("earlier failure")
@@ -329,7 +333,14 @@ fn newer_or_corrupt_format_is_rejected() {
     fs::write(&file, format!("{body}crc32c {:08x}\n", crc32c::crc32c(body.as_bytes()))).unwrap();
     let error = try_open(directory.path(), LogLimits::default()).expect_err("the format is newer");
     assert!(
-        matches!(error, OpenError::Newer { found: 2, known: 1, .. }),
+        matches!(
+            error,
+            OpenError::Newer {
+                found: 2,
+                supported: 1,
+                ..
+            }
+        ),
         "{error:?}"
     );
 }

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use roster::storage::{DataDir, LogLimits, LogStore, OpenError, SnapshotStore, StorageError};
+use roster::storage::{DataDir, LogStore, OpenError, SnapshotStore, StorageError};
 
 use crate::support::*;
 
@@ -30,6 +30,7 @@ fn new_directory_is_private() {
 #[test]
 fn directory_with_other_files_keeps_permissions() {
     let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("log-format.partial"), "left by a crash").unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     drop(DataDir::open(directory.path()).unwrap());
     assert_eq!(mode(directory.path()), 0o700);
@@ -56,6 +57,24 @@ fn identity_cannot_be_changed() {
 }
 
 #[test]
+fn only_one_concurrent_identity_is_saved() {
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = DataDir::open(directory.path()).unwrap();
+    let results = std::thread::scope(|scope| {
+        let data_dir = &data_dir;
+        let threads = [1, 2, 3, 4].map(|id| scope.spawn(move || data_dir.save_identity(&identity(id))));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    let rejections = results
+        .iter()
+        .filter(|result| matches!(result, Err(StorageError::Misused(_))));
+    assert_eq!(rejections.count(), 3, "{results:?}");
+    let winner = data_dir.identity().unwrap().clone();
+    drop(data_dir);
+    assert_eq!(DataDir::open(directory.path()).unwrap().identity(), Some(&winner));
+}
+
+#[test]
 fn partial_identity_is_ignored_and_corrupt_one_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let partial = directory.path().join("identity.partial");
@@ -67,7 +86,7 @@ fn partial_identity_is_ignored_and_corrupt_one_rejected() {
     drop(data_dir);
 
     flip_bit(&directory.path().join("identity"), 30);
-    let error = DataDir::open(directory.path()).expect_err("it is damaged");
+    let error = DataDir::open(directory.path()).expect_err("corruption should be detected");
     assert!(matches!(error, OpenError::Corrupt(_)), "{error:?}");
     assert!(error.to_string().contains("identity is corrupt"), "{error}");
 }
@@ -76,7 +95,7 @@ fn partial_identity_is_ignored_and_corrupt_one_rejected() {
 fn directory_stays_locked_until_all_stores_close() {
     let directory = tempfile::tempdir().unwrap();
     let in_use = || {
-        let error = DataDir::open(directory.path()).expect_err("it is in use");
+        let error = DataDir::open(directory.path()).expect_err("the directory should be locked");
         assert!(matches!(error, OpenError::InUse { .. }), "{error:?}");
         let message = error.to_string();
         assert!(
@@ -115,7 +134,7 @@ fn second_log_in_directory_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(directory.path()).unwrap();
     let _log = LogStore::open(&data_dir, |error| panic!("{error}")).unwrap();
-    let second = LogStore::open_with(&data_dir, LogLimits::default(), |error| panic!("{error}"));
+    let second = LogStore::open(&data_dir, |error| panic!("{error}"));
     let error = second.expect_err("the log is in use");
     assert!(matches!(error, OpenError::InUse { .. }), "{error:?}");
 }
@@ -128,7 +147,7 @@ fn path_that_is_not_a_directory_is_rejected() {
     let dangling = directory.path().join("dangling");
     symlink("/nowhere", &dangling).unwrap();
     for path in [&file, &file.join("below")] {
-        let error = DataDir::open(path).expect_err("it is a file");
+        let error = DataDir::open(path).expect_err("a file should be rejected");
         assert!(matches!(error, OpenError::NotADirectory { .. }), "{error:?}");
         assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
     }
@@ -143,7 +162,7 @@ fn directory_without_permission_is_rejected() {
     fs::create_dir(&closed).unwrap();
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o500)).unwrap();
     let output = if !is_root() {
-        let error = DataDir::open(&closed).expect_err("it can't be written");
+        let error = DataDir::open(&closed).expect_err("a read-only directory should be rejected");
         error.to_string()
     } else if is_installed("setpriv") {
         // Root has all permissions, so run the test as another user, who must be able to read the program.

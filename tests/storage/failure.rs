@@ -14,13 +14,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use roster::storage::{DataDir, LogStore, Marker, Record, SnapshotStore, StorageError, verify_no_gap};
+use roster::storage::{DataDir, LogStorage as _, LogStore, Marker, Record, SnapshotStore, StorageError, verify_no_gap};
 
 use crate::support::*;
 
 const RECORD_BYTES: usize = 16 << 10;
 
-fn large(index: u64) -> Record {
+fn large_record(index: u64) -> Record {
     Record {
         index,
         bytes: vec![u8::try_from(index % 251).unwrap(); RECORD_BYTES].into(),
@@ -34,19 +34,21 @@ fn child() {
     let Some((role, directory)) = child_role() else { return };
     match role.as_str() {
         "open" => match DataDir::open(&directory) {
-            Ok(_) => say("opened"),
-            Err(error) => say(&error.to_string()),
+            Ok(_) => print_line("opened"),
+            Err(error) => print_line(&error.to_string()),
         },
         "write until it fails" => write_until_it_fails(&directory),
         "lose power" => lose_power(&directory),
         "fill the disk" => fill_disk(&directory),
         "close while the disk is full" => close_while_disk_is_full(&directory),
         "write until killed" => write_until_killed(&directory),
+        "fail with queued writes" => fail_with_queued_writes(&directory),
+        "receive a snapshot" => receive_snapshot(&directory),
         other => panic!("unknown role {other:?}"),
     }
 }
 
-fn say(text: &str) {
+fn print_line(text: &str) {
     writeln!(std::io::stdout(), "{text}").unwrap();
 }
 
@@ -54,24 +56,24 @@ fn say(text: &str) {
 fn write_until_it_fails(directory: &Path) {
     let data_dir = DataDir::open(directory).unwrap();
     let fatal = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&fatal);
+    let counter = Arc::clone(&fatal);
     let log = LogStore::open(&data_dir, move |error| {
-        counted.fetch_add(1, Ordering::SeqCst);
-        say(&format!("fatal: {error}"));
+        counter.fetch_add(1, Ordering::SeqCst);
+        print_line(&format!("fatal: {error}"));
     })
     .unwrap();
-    let first_failed = (0..10_000).find(|&index| append(&log, vec![large(index)]).is_err());
+    let first_failed = (0..10_000).find(|&index| append(&log, vec![large_record(index)]).is_err());
     let first_failed = first_failed.expect("the disk fails eventually");
-    say(&format!("confirmed {first_failed}."));
+    print_line(&format!("confirmed {first_failed}."));
 
-    let syncs = log.sync_count();
+    let syncs = log.stats().syncs;
     for attempt in 0..3 {
         assert!(matches!(
-            append(&log, vec![large(first_failed + attempt)]),
+            append(&log, vec![large_record(first_failed + attempt)]),
             Err(StorageError::Stopped(_))
         ));
         assert!(matches!(
-            mark(&log, Marker::Vote, b"late"),
+            set_marker(&log, Marker::Vote, b"late"),
             Err(StorageError::Stopped(_))
         ));
     }
@@ -82,25 +84,25 @@ fn write_until_it_fails(directory: &Path) {
         Err(StorageError::Stopped(_))
     ));
     assert!(log.flush_and_close().is_err());
-    assert_eq!(log.sync_count(), syncs);
+    assert_eq!(log.stats().syncs, syncs);
     assert_eq!(fatal.load(Ordering::SeqCst), 1);
-    say("stopped for good");
+    print_line("stopped permanently");
 }
 
 /// Appends, truncates, votes and purges until the process is killed, and prints how many records are confirmed.
 fn write_until_killed(directory: &Path) {
-    let log = open_with(directory, SMALL);
+    let log = open_with(directory, SMALL_LIMITS);
     let mut next = log.bounds().1.map_or(0, |last| last + 1);
     loop {
         append(&log, records(next..next + 20, 1)).unwrap();
         log.truncate_from(next + 15).unwrap();
         next += 15;
-        mark(&log, Marker::Vote, b"a vote").unwrap();
+        set_marker(&log, Marker::Vote, b"a vote").unwrap();
         if next > 3_000 {
             log.purge_through(next - 3_000, Bytes::from((next - 3_000).to_string()))
                 .unwrap();
         }
-        say(&format!("confirmed {next}."));
+        print_line(&format!("confirmed {next}."));
     }
 }
 
@@ -113,7 +115,7 @@ fn confirmed_records_survive_kill_9() {
         let lines = BufReader::new(child.stdout.take().unwrap())
             .lines()
             .map(|line| line.unwrap());
-        let mut said = lines.filter_map(|line| {
+        let mut counts = lines.filter_map(|line| {
             Some(
                 line.strip_prefix("confirmed ")?
                     .trim_end_matches('.')
@@ -121,12 +123,16 @@ fn confirmed_records_survive_kill_9() {
                     .unwrap(),
             )
         });
-        let mut confirmed = said.by_ref().take(20 + round * 17).last().expect("the child writes");
+        let mut confirmed = counts
+            .by_ref()
+            .take(20 + round * 17)
+            .last()
+            .expect("the child should confirm writes");
         child.kill().unwrap();
-        confirmed = said.last().unwrap_or(confirmed);
+        confirmed = counts.last().unwrap_or(confirmed);
         child.wait().unwrap();
 
-        let log = open_with(directory.path(), SMALL);
+        let log = open_with(directory.path(), SMALL_LIMITS);
         let (first, last) = log.bounds();
         let (first, last) = (first.unwrap(), last.unwrap());
         assert!(
@@ -142,7 +148,7 @@ fn confirmed_records_survive_kill_9() {
 
 /// Checks the output of `write_until_it_fails`, and that all confirmed records are there.
 fn check_failed(output: &str, cause: &str, directory: &Path) {
-    assert!(output.contains("stopped for good"), "{output}");
+    assert!(output.contains("stopped permanently"), "{output}");
     assert!(
         output.contains("fatal: can't write to") && output.contains(cause),
         "{output}"
@@ -158,7 +164,7 @@ fn check_failed(output: &str, cause: &str, directory: &Path) {
         "only {} of {confirmed} confirmed records exist",
         found.len()
     );
-    assert!((0..).zip(&found).all(|(index, found)| *found == large(index)));
+    assert!((0..).zip(&found).all(|(index, found)| *found == large_record(index)));
 }
 
 fn check_failing(wrapper: &str, cause: &str) {
@@ -188,10 +194,10 @@ fn failed_sync_stops_store_permanently() {
 fn fill_disk(directory: &Path) {
     let data = directory.join("data");
     let data_dir = DataDir::open(&data).unwrap();
-    let log = LogStore::open(&data_dir, |error| say(&format!("fatal: {error}"))).unwrap();
+    let log = LogStore::open(&data_dir, |error| print_line(&format!("fatal: {error}"))).unwrap();
     data_dir.allocate_reserve().unwrap();
     assert!(data_dir.reserve_bytes() >= 32 << 20);
-    append(&log, vec![large(0)]).unwrap();
+    append(&log, vec![large_record(0)]).unwrap();
 
     let ballast = directory.join("ballast");
     let fill = || {
@@ -204,38 +210,38 @@ fn fill_disk(directory: &Path) {
     };
     fill();
     for index in 1..500 {
-        append(&log, vec![large(index)]).unwrap();
+        append(&log, vec![large_record(index)]).unwrap();
     }
     assert_eq!(data_dir.reserve_bytes(), 0);
 
     fill();
-    let (confirmed, outcomes) = mpsc::channel();
+    let (confirmed, results) = mpsc::channel();
     let (mut next, mut unconfirmed) = (500, 0);
-    while !log.pressure().waits_for_space {
+    while !log.stats().is_disk_full {
         let confirmed = confirmed.clone();
-        let done = move |outcome| confirmed.send(outcome).unwrap();
-        log.append(vec![large(next)], Box::new(done));
+        let done = move |result| confirmed.send(result).unwrap();
+        log.append(vec![large_record(next)], Box::new(done));
         next += 1;
         assert!(next < 5_000, "the disk never fills up");
-        match outcomes.recv_timeout(Duration::from_millis(100)) {
-            Ok(outcome) => outcome.unwrap(),
-            Err(_nothing) => unconfirmed += 1,
+        match results.recv_timeout(Duration::from_millis(100)) {
+            Ok(result) => result.unwrap(),
+            Err(_) => unconfirmed += 1,
         }
     }
-    assert_eq!(log.read(0..1, usize::MAX).unwrap(), [large(0)]);
-    assert_eq!(log.pressure().oldest, Duration::ZERO);
+    assert_eq!(log.read(0..1, usize::MAX).unwrap(), [large_record(0)]);
+    assert_eq!(log.stats().oldest_write_age, Duration::ZERO);
     std::fs::remove_file(&ballast).unwrap();
     for _ in 0..unconfirmed {
-        outcomes.recv_timeout(DEADLINE).unwrap().unwrap();
+        results.recv_timeout(TIMEOUT).unwrap().unwrap();
     }
-    assert!(!log.pressure().waits_for_space);
+    assert!(!log.stats().is_disk_full);
 
     log.flush_and_close().unwrap();
     drop((log, data_dir));
     let found = read_all(&open(&data));
     assert_eq!(found.len() as u64, next);
-    assert!((0..).zip(&found).all(|(index, found)| *found == large(index)));
-    say("survived");
+    assert!((0..).zip(&found).all(|(index, found)| *found == large_record(index)));
+    print_line("survived");
 }
 
 #[test]
@@ -254,12 +260,12 @@ fn close_while_disk_is_full(directory: &Path) {
     let log = LogStore::open(&DataDir::open(directory).unwrap(), |_full| {}).unwrap();
     let mut index = 0;
     wait_until("the log waits for space", || {
-        log.append(vec![large(index)], Box::new(|_outcome| {}));
+        log.append(vec![large_record(index)], Box::new(|_result| {}));
         index += 1;
-        log.pressure().waits_for_space
+        log.stats().is_disk_full
     });
     assert!(log.flush_and_close().unwrap_err().is_disk_full());
-    say("closed");
+    print_line("closed");
 }
 
 /// Writes fail although the file system reports free space, as with a quota.
@@ -275,37 +281,60 @@ fn log_can_be_closed_while_disk_is_full() {
     assert!(output.contains("closed"), "{output}");
 }
 
+fn receive_snapshot(directory: &Path) {
+    let snapshots = SnapshotStore::open(&DataDir::open(directory).unwrap()).unwrap();
+    let source = snapshots.latest().unwrap();
+    let mut receiver = snapshots.receive("received", 2, source.size_bytes).unwrap();
+    std::io::copy(&mut source.bytes(), &mut receiver).unwrap();
+    receiver.commit().unwrap();
+}
+
+#[test]
+fn rename_of_received_snapshot_waits_for_space() {
+    if !is_installed("strace") {
+        println!("skipped 1: strace isn't installed");
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let snapshots = || SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
+    snapshots().create("local", 1).unwrap().commit().unwrap();
+    let wrapper = r#"exec strace -f -qq -e trace=/^rename -e inject=/^rename:error=ENOSPC:when=1..2 "$@""#;
+    let output = run_child("receive a snapshot", directory.path(), wrapper);
+    assert!(output.contains("ENOSPC"), "{output}");
+    assert_eq!(snapshots().latest().unwrap().id, "received", "{output}");
+}
+
 #[test]
 fn failed_write_fails_all_waiting_operations() {
     let directory = tempfile::tempdir().unwrap();
-    let data_dir = DataDir::open(directory.path()).unwrap();
+    let wrapper = r#"trap '' XFSZ; ulimit -f 2048; exec "$@""#;
+    let output = run_child("fail with queued writes", directory.path(), wrapper);
+    assert!(output.contains("all writes failed"), "{output}");
+}
+
+fn fail_with_queued_writes(directory: &Path) {
     let (fatal, on_fatal) = fatal_counter();
-    let log = LogStore::open(&data_dir, on_fatal).unwrap();
-    // The first callback panics. The writer is lost, as after a failed write.
-    let (entered, is_in) = mpsc::channel();
-    let (release, released) = mpsc::channel::<()>();
-    let lost = move |_| {
-        entered.send(()).unwrap();
-        released.recv().unwrap();
-        panic!("injected panic");
-    };
-    log.append(records(0..1, 1), Box::new(lost));
-    is_in.recv_timeout(DEADLINE).unwrap();
-    let (told, outcomes) = mpsc::channel();
-    for index in 1..=10 {
-        let told = told.clone();
+    let log = LogStore::open(&DataDir::open(directory).unwrap(), on_fatal).unwrap();
+    let (release_tx, _finished_rx) = block_writer(&log, 0);
+    // This record fills a whole batch, and exceeds the file size limit.
+    let bytes = vec![0; 8 << 20].into();
+    log.append(vec![Record { index: 1, bytes }], Box::new(drop));
+    let (tx, results) = mpsc::channel();
+    for index in 2..12 {
+        let tx = tx.clone();
         log.append(
             records(index..index + 1, 1),
-            Box::new(move |outcome| told.send(outcome).unwrap()),
+            Box::new(move |result| tx.send(result).unwrap()),
         );
     }
-    release.send(()).unwrap();
+    release_tx.send(()).unwrap();
     for _ in 0..10 {
-        let outcome = outcomes.recv_timeout(DEADLINE).unwrap();
-        assert!(matches!(outcome, Err(StorageError::Stopped(_))), "{outcome:?}");
+        let result = results.recv_timeout(TIMEOUT).unwrap();
+        assert!(matches!(result, Err(StorageError::Stopped(_))), "{result:?}");
     }
     assert_eq!(fatal.load(Ordering::SeqCst), 1);
     assert!(log.flush_and_close().is_err());
+    print_line("all writes failed");
 }
 
 const POWER_CUTS: u64 = 5;
@@ -336,19 +365,19 @@ fn lose_power(directory: &Path) {
         if round > 2 {
             log.purge_through(round, Bytes::from(round.to_string())).unwrap();
         }
-        mark(&log, Marker::Vote, b"a vote").unwrap();
+        set_marker(&log, Marker::Vote, b"a vote").unwrap();
         // These writes aren't synced when the power fails.
         std::fs::write(directory.join(format!("disk/unsynced-{round}")), "not synced").unwrap();
         log.set_marker(Marker::Committed, Bytes::from_static(b"a hint"), None);
         let image = directory.join(format!("cut-{round}.img"));
-        let copied = Command::new("cp")
+        let status = Command::new("cp")
             .arg("--sparse=always")
             .arg(directory.join("disk.img"))
             .arg(image)
             .status();
-        assert!(copied.unwrap().success());
+        assert!(status.unwrap().success());
     }
-    say("lost power");
+    print_line("lost power");
 }
 
 #[test]
@@ -393,14 +422,14 @@ fn failed_snapshot_keeps_previous_one() {
     let mut writer = snapshots.create("second", 2).unwrap();
     writer.write_all(b"the second").unwrap();
     // Without the folder, neither the rename nor anything after it can succeed.
-    let away = directory.path().join("away");
-    std::fs::rename(snapshots.directory(), &away).unwrap();
+    let moved_path = directory.path().join("away");
+    std::fs::rename(snapshots.directory(), &moved_path).unwrap();
     let error = writer.commit().expect_err("the folder is missing");
     assert!(
         matches!(error, StorageError::Failed { action: "rename", .. }),
         "{error:?}"
     );
-    std::fs::rename(&away, snapshots.directory()).unwrap();
+    std::fs::rename(&moved_path, snapshots.directory()).unwrap();
     assert_eq!(snapshots.latest().unwrap().id, first.id);
     drop((snapshots, data_dir));
     let data_dir = DataDir::open(directory.path()).unwrap();

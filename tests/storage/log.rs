@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use roster::storage::{LogLimits, LogStore, Marker, Record, StorageError};
+use roster::storage::{LogLimits, LogStorage as _, LogStore, Marker, Record, StorageError};
 
 use crate::support::*;
 
@@ -22,7 +22,7 @@ fn new_log_is_empty() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     assert_eq!(log.bounds(), (None, None));
-    assert_eq!(log.durable_last_index(), None);
+    assert_eq!(log.stats().durable_index, None);
     assert_eq!(log.purged_through(), None);
     assert!(
         [Marker::Vote, Marker::Committed, Marker::Purged, Marker::Acknowledged]
@@ -38,7 +38,7 @@ fn every_write_survives_restart_and_kill_9() {
     let path = directory.path();
     let check = |log: &LogStore, expected: &[Record]| {
         assert_eq!(read_all(log), expected);
-        assert_eq!(log.durable_last_index(), expected.last().map(|record| record.index));
+        assert_eq!(log.stats().durable_index, expected.last().map(|record| record.index));
     };
     let survive = |log: LogStore, expected: &[Record]| {
         check(&log, expected);
@@ -52,7 +52,7 @@ fn every_write_survives_restart_and_kill_9() {
     };
 
     let log = survive(open(path), &[]);
-    mark(&log, Marker::Vote, b"term 1").unwrap();
+    set_marker(&log, Marker::Vote, b"term 1").unwrap();
     let log = survive(log, &[]);
     assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"term 1")));
 
@@ -67,7 +67,7 @@ fn every_write_survives_restart_and_kill_9() {
     let log = survive(log, &records(0..20, 3));
 
     log.purge_through(4, Bytes::from_static(b"purged 4")).unwrap();
-    mark(&log, Marker::Acknowledged, b"19").unwrap();
+    set_marker(&log, Marker::Acknowledged, b"19").unwrap();
     let log = survive(log, &records(5..20, 3));
     assert_eq!(log.marker(Marker::Purged), Some(Bytes::from_static(b"purged 4")));
     assert_eq!(log.marker(Marker::Acknowledged), Some(Bytes::from_static(b"19")));
@@ -75,7 +75,7 @@ fn every_write_survives_restart_and_kill_9() {
 
     // Purge more than there is, as after the installation of a snapshot.
     log.purge_through(99, Bytes::from_static(b"purged 99")).unwrap();
-    mark(&log, Marker::Vote, b"term 2").unwrap();
+    set_marker(&log, Marker::Vote, b"term 2").unwrap();
     let log = survive(log, &[]);
     assert_eq!((log.bounds(), log.purged_through()), ((None, None), Some(99)));
     append(&log, records(100..103, 4)).unwrap();
@@ -88,7 +88,7 @@ fn unsynced_marker_survives_close() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     append(&log, records(0..1, 1)).unwrap();
-    let syncs = log.sync_count();
+    let syncs = log.stats().syncs;
     for committed in 0..1_000_u64 {
         log.set_marker(
             Marker::Committed,
@@ -96,8 +96,8 @@ fn unsynced_marker_survives_close() {
             None,
         );
     }
-    assert_eq!(log.sync_count(), syncs);
-    assert!(log.pressure().operations <= 1);
+    assert_eq!(log.stats().syncs, syncs);
+    assert!(log.stats().queued_writes <= 1);
     log.flush_and_close().unwrap();
     drop(log);
     let log = open(directory.path());
@@ -114,7 +114,7 @@ fn commit_marker_survives_kill_after_50_ms() {
     let (mut awake, mut asleep) = (Vec::new(), Vec::new());
     for index in 0..10_u64 {
         append(&log, records(index..index + 1, 1)).unwrap();
-        let took = if index % 2 == 0 {
+        let delays = if index % 2 == 0 {
             &mut awake
         } else {
             // Let the writer's thread fall asleep.
@@ -122,7 +122,7 @@ fn commit_marker_survives_kill_after_50_ms() {
             &mut asleep
         };
         let marker = format!("committed through {index}");
-        let began = SystemTime::now();
+        let started_at = SystemTime::now();
         log.set_marker(Marker::Committed, Bytes::from(marker.clone()), None);
         wait_until("the marker is written", || {
             let written = files(&directory.path().join("log"), "log");
@@ -132,11 +132,11 @@ fn commit_marker_survives_kill_after_50_ms() {
         // On a busy machine, this thread sees the marker much later. The file's modification time is more precise.
         let written = files(&directory.path().join("log"), "log");
         let written = written.iter().map(|file| file.metadata().unwrap().modified().unwrap());
-        took.push(written.max().unwrap().duration_since(began).unwrap_or_default());
+        delays.push(written.max().unwrap().duration_since(started_at).unwrap_or_default());
     }
-    for mut took in [awake, asleep] {
-        took.sort();
-        assert!(took[took.len() / 2] < Duration::from_millis(50), "{took:?}");
+    for mut delays in [awake, asleep] {
+        delays.sort();
+        assert!(delays[delays.len() / 2] < Duration::from_millis(50), "{delays:?}");
     }
     let log = open(crash(directory.path()).path());
     assert_eq!(log.marker(Marker::Committed), Some(Bytes::from("committed through 9")));
@@ -145,67 +145,50 @@ fn commit_marker_survives_kill_after_50_ms() {
 #[test]
 fn records_are_readable_before_they_are_durable() {
     let directory = tempfile::tempdir().unwrap();
-    let log = open_with(directory.path(), SMALL);
-    let (release, held) = block_writer(&log, 0);
-    log.append(records(1..500, 1), Box::new(|outcome| outcome.unwrap()));
+    let log = open_with(directory.path(), SMALL_LIMITS);
+    let (release_tx, finished_rx) = block_writer(&log, 0);
+    log.append(records(1..500, 1), Box::new(|result| result.unwrap()));
     assert_eq!(log.bounds(), (Some(0), Some(499)));
-    assert_eq!(log.durable_last_index(), Some(0));
+    assert_eq!(log.stats().durable_index, Some(0));
     assert_eq!(log.read(100..300, usize::MAX).unwrap(), records(100..300, 1));
     assert_eq!(log.read_recent(1..500, usize::MAX).unwrap(), Some(records(1..500, 1)));
-    release.send(()).unwrap();
-    held.recv().unwrap();
-    wait_until("all is durable", || log.durable_last_index() == Some(499));
+    release_tx.send(()).unwrap();
+    finished_rx.recv().unwrap();
+    wait_until("all is durable", || log.stats().durable_index == Some(499));
     // The tail in memory is small again, so the older records must be read from the disk.
     assert_eq!(log.read_recent(1..500, usize::MAX).unwrap(), None);
     assert_eq!(log.read(1..500, usize::MAX).unwrap(), records(1..500, 1));
-}
-
-/// Appends one record and blocks the writer in its callback until the caller sends on the first channel. The second
-/// channel reports the end of the callback.
-fn block_writer(log: &LogStore, index: u64) -> (mpsc::Sender<()>, mpsc::Receiver<()>) {
-    let (entered, is_in) = mpsc::channel();
-    let (release, released) = mpsc::channel();
-    let (ended, has_ended) = mpsc::channel();
-    let done = move |outcome: Result<(), StorageError>| {
-        outcome.unwrap();
-        entered.send(()).unwrap();
-        released.recv().unwrap();
-        ended.send(()).unwrap();
-    };
-    log.append(records(index..index + 1, 1), Box::new(done));
-    is_in.recv_timeout(DEADLINE).unwrap();
-    (release, has_ended)
 }
 
 #[test]
 fn one_sync_confirms_waiting_writes_in_order() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    let (release, _held) = block_writer(&log, 0);
-    let before = log.sync_count();
+    let (release_tx, _finished_rx) = block_writer(&log, 0);
+    let before = log.stats().syncs;
     assert!(before >= 1);
     let confirmed = Arc::new(Mutex::new(Vec::new()));
     for index in 1..=1_000 {
         let sink = Arc::clone(&confirmed);
         log.append(records(index..index + 1, 1), {
-            Box::new(move |outcome| {
-                outcome.unwrap();
+            Box::new(move |result| {
+                result.unwrap();
                 sink.lock().unwrap().push(format!("record {index}"));
             })
         });
         if index % 100 == 0 {
             let sink = Arc::clone(&confirmed);
-            let done = Box::new(move |outcome: Result<(), StorageError>| {
-                outcome.unwrap();
+            let done = Box::new(move |result: Result<(), StorageError>| {
+                result.unwrap();
                 sink.lock().unwrap().push(format!("vote {index}"));
             });
             log.set_marker(Marker::Vote, Bytes::from(index.to_string()), Some(done));
         }
     }
     assert!(confirmed.lock().unwrap().is_empty());
-    release.send(()).unwrap();
+    release_tx.send(()).unwrap();
     wait_until("all are confirmed", || confirmed.lock().unwrap().len() == 1_010);
-    assert_eq!(log.sync_count(), before + 1);
+    assert_eq!(log.stats().syncs, before + 1);
     let expected = (1..=1_000_u64).flat_map(|index| {
         let vote = (index % 100 == 0).then(|| format!("vote {index}"));
         [Some(format!("record {index}")), vote].into_iter().flatten()
@@ -218,15 +201,15 @@ fn vote_is_confirmed_only_after_sync() {
     let directory = tempfile::tempdir().unwrap();
     let log = Arc::new(open(directory.path()));
     for _ in 0..20 {
-        let before = log.sync_count();
+        let before = log.stats().syncs;
         let (sender, receiver) = mpsc::channel();
         let handle = Arc::clone(&log);
-        let done = Box::new(move |outcome: Result<(), StorageError>| {
-            outcome.unwrap();
-            sender.send(handle.sync_count()).unwrap();
+        let done = Box::new(move |result: Result<(), StorageError>| {
+            result.unwrap();
+            sender.send(handle.stats().syncs).unwrap();
         });
         log.set_marker(Marker::Vote, Bytes::from_static(b"vote"), Some(done));
-        assert!(receiver.recv_timeout(DEADLINE).unwrap() > before);
+        assert!(receiver.recv_timeout(TIMEOUT).unwrap() > before);
         // If a callback drops the last handle, the store closes in the background. If this process exited meanwhile,
         // RocksDB would abort it.
         wait_until("the callback has dropped its handle", || Arc::strong_count(&log) == 1);
@@ -248,30 +231,30 @@ fn empty_append_waits_for_earlier_writes() {
 fn full_queue_blocks_appends_and_reports_pressure() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
-    let (release, _held) = block_writer(&log, 0);
+    let (release_tx, _finished_rx) = block_writer(&log, 0);
     let appender = thread::spawn({
         let log = log.clone();
         move || {
             for index in 1..=70_000 {
-                log.append(records(index..index + 1, 1), Box::new(|outcome| outcome.unwrap()));
+                log.append(records(index..index + 1, 1), Box::new(|result| result.unwrap()));
             }
         }
     });
-    wait_until("the queue is full", || log.pressure().operations == 65_536);
+    wait_until("the queue is full", || log.stats().queued_writes == 65_536);
     wait_until("the pressure shows the delay", || {
-        log.pressure().oldest.as_millis() >= 50
+        log.stats().oldest_write_age.as_millis() >= 50
     });
     assert_eq!(log.bounds().1, Some(65_536));
-    release.send(()).unwrap();
+    release_tx.send(()).unwrap();
     appender.join().unwrap();
-    wait_until("all is durable", || log.durable_last_index() == Some(70_000));
-    assert_eq!(log.pressure().operations, 0);
+    wait_until("all is durable", || log.stats().durable_index == Some(70_000));
+    assert_eq!(log.stats().queued_writes, 0);
 }
 
 #[test]
 fn limited_read_returns_at_least_one_record() {
     let directory = tempfile::tempdir().unwrap();
-    let log = open_with(directory.path(), SMALL);
+    let log = open_with(directory.path(), SMALL_LIMITS);
     append(&log, records(0..1_000, 1)).unwrap();
     for start in [0, 500, 995, 999] {
         assert_eq!(log.read(start..1_000, 0).unwrap(), records(start..start + 1, 1));
@@ -290,14 +273,14 @@ fn out_of_sequence_records_are_rejected() {
     let log = open(directory.path());
     append(&log, records(0..3, 1)).unwrap();
     for wrong in [2..4, 4..5] {
-        let refused = append(&log, records(wrong, 2));
+        let result = append(&log, records(wrong, 2));
         assert!(
-            matches!(refused, Err(StorageError::Order { expected: 3, .. })),
-            "{refused:?}"
+            matches!(result, Err(StorageError::Order { expected: 3, .. })),
+            "{result:?}"
         );
     }
     assert!(matches!(
-        mark(&log, Marker::Purged, b"no"),
+        set_marker(&log, Marker::Purged, b"no"),
         Err(StorageError::Misused(_))
     ));
     append(&log, records(3..4, 1)).unwrap();
@@ -334,11 +317,14 @@ fn closed_log_rejects_all_operations() {
     append(&log, records(0..3, 1)).unwrap();
     log.flush_and_close().unwrap();
     assert!(matches!(append(&log, records(3..4, 1)), Err(StorageError::Closed)));
-    assert!(matches!(mark(&log, Marker::Vote, b"late"), Err(StorageError::Closed)));
+    assert!(matches!(
+        set_marker(&log, Marker::Vote, b"late"),
+        Err(StorageError::Closed)
+    ));
     assert!(matches!(log.read(0..3, 1), Err(StorageError::Closed)));
     assert!(matches!(log.truncate_from(0), Err(StorageError::Closed)));
     assert!(matches!(log.purge_through(0, Bytes::new()), Err(StorageError::Closed)));
-    assert!(log.sync_count() > 0);
+    assert!(log.stats().syncs > 0);
     log.flush_and_close().unwrap();
 }
 
@@ -346,7 +332,7 @@ fn closed_log_rejects_all_operations() {
 fn reads_have_no_gaps_during_purge_and_truncation() {
     const RECORDS: u64 = 60_000;
     let directory = tempfile::tempdir().unwrap();
-    let log = open_with(directory.path(), SMALL);
+    let log = open_with(directory.path(), SMALL_LIMITS);
     append(&log, records(0..RECORDS, 1)).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..3_u64)
@@ -391,12 +377,12 @@ fn purge_frees_disk_space() {
         write_buffer_bytes: 1 << 20,
     };
     let log = open_with(directory.path(), limits);
-    let large = |index| Record {
+    let large_record = |index| Record {
         index,
         bytes: vec![u8::try_from(index % 251).unwrap(); 4_000].into(),
     };
     for batch in 0..100_u64 {
-        append(&log, (batch * 100..batch * 100 + 100).map(large).collect()).unwrap();
+        append(&log, (batch * 100..batch * 100 + 100).map(large_record).collect()).unwrap();
     }
     let size = || -> u64 {
         let tables = files(&directory.path().join("log"), "sst");
@@ -410,7 +396,7 @@ fn purge_frees_disk_space() {
     log.purge_through(9_899, Bytes::from_static(b"9899")).unwrap();
     // The next flush and compactions remove the rest.
     for batch in 100..110_u64 {
-        append(&log, (batch * 100..batch * 100 + 100).map(large).collect()).unwrap();
+        append(&log, (batch * 100..batch * 100 + 100).map(large_record).collect()).unwrap();
     }
     wait_until("the space is free", || size() < 10 << 20);
     assert_eq!(log.read(0..u64::MAX, usize::MAX).unwrap().len(), 1_100);
@@ -428,7 +414,7 @@ fn log_matches_map_after_random_writes() {
 fn random_walk(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut directory = tempfile::tempdir().unwrap();
-    let mut log = open_with(directory.path(), SMALL);
+    let mut log = open_with(directory.path(), SMALL_LIMITS);
     let mut model: BTreeMap<u64, Record> = BTreeMap::new();
     let mut next = 0;
     let mut purged = None;
@@ -439,7 +425,7 @@ fn random_walk(seed: u64) {
                 let new = records(next..next + random.random_range(1..40), generation);
                 next += new.len() as u64;
                 model.extend(new.iter().map(|record| (record.index, record.clone())));
-                log.append(new, Box::new(|outcome| outcome.unwrap()));
+                log.append(new, Box::new(|result| result.unwrap()));
             }
             60..75 => {
                 let from = next
@@ -457,16 +443,16 @@ fn random_walk(seed: u64) {
                 next = next.max(through + 1);
             }
             85..93 => {
-                mark(&log, Marker::Vote, b"a vote").unwrap();
+                set_marker(&log, Marker::Vote, b"a vote").unwrap();
                 let copy = crash(directory.path());
                 drop(log);
                 directory = copy;
-                log = open_with(directory.path(), SMALL);
+                log = open_with(directory.path(), SMALL_LIMITS);
             }
             _ => {
                 log.flush_and_close().unwrap();
                 drop(log);
-                log = open_with(directory.path(), SMALL);
+                log = open_with(directory.path(), SMALL_LIMITS);
             }
         }
         let expected: Vec<_> = model.values().cloned().collect();

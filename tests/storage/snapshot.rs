@@ -23,8 +23,8 @@ fn body(index: u64) -> Vec<u8> {
 
 fn write(snapshots: &SnapshotStore, index: u64) -> SnapshotFile {
     let mut writer = snapshots.create(&format!("id-{index}"), index).unwrap();
-    for piece in body(index).chunks(4_321) {
-        writer.write_all(piece).unwrap();
+    for chunk in body(index).chunks(4_321) {
+        writer.write_all(chunk).unwrap();
     }
     writer.commit().unwrap()
 }
@@ -47,12 +47,12 @@ fn names(snapshots: &SnapshotStore) -> Vec<String> {
 fn snapshot_that_cannot_be_renamed_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
-    let taken = "00000000000000000005-id-5.snapshot";
-    fs::create_dir(snapshots.directory().join(taken)).unwrap();
+    let target_name = "00000000000000000005-id-5.snapshot";
+    fs::create_dir(snapshots.directory().join(target_name)).unwrap();
     let mut writer = snapshots.create("id-5", 5).unwrap();
     writer.write_all(&body(5)).unwrap();
     writer.commit().unwrap_err();
-    assert_eq!(names(&snapshots), [taken]);
+    assert_eq!(names(&snapshots), [target_name]);
 }
 
 #[test]
@@ -60,8 +60,8 @@ fn partially_synced_snapshot_is_not_visible() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
     let mut writer = snapshots.create("id-5", 5).unwrap();
-    for piece in body(5).chunks(43_210) {
-        writer.write_all(piece).unwrap();
+    for chunk in body(5).chunks(43_210) {
+        writer.write_all(chunk).unwrap();
         writer.sync_so_far().unwrap();
     }
     let [partial] = names(&snapshots).try_into().expect("one file");
@@ -138,8 +138,8 @@ fn crash_leaves_old_or_new_snapshot() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
     write(&snapshots, 1);
-    let former = fs::read(snapshots.latest().unwrap().path).unwrap();
-    let former_name = names(&snapshots).remove(0);
+    let previous = fs::read(snapshots.latest().unwrap().path).unwrap();
+    let previous_name = names(&snapshots).remove(0);
     write(&snapshots, 2);
     let complete = fs::read(snapshots.latest().unwrap().path).unwrap();
     let complete_name = names(&snapshots).remove(0);
@@ -158,19 +158,19 @@ fn crash_leaves_old_or_new_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let folder = directory.path().join("snapshots");
         fs::create_dir(&folder).unwrap();
-        fs::write(folder.join(&former_name), &former).unwrap();
+        fs::write(folder.join(&previous_name), &previous).unwrap();
         fs::write(folder.join("00000000000000000002-id-2.0.partial"), &complete[..length]).unwrap();
         let snapshots = open_snapshots(directory.path());
         assert_eq!(snapshots.latest().unwrap().index, 1);
         assert_eq!(read(&snapshots.latest().unwrap()).unwrap(), body(1));
-        assert_eq!(names(&snapshots), std::slice::from_ref(&former_name));
+        assert_eq!(names(&snapshots), std::slice::from_ref(&previous_name));
     }
 
     // A crash after the rename, before the old snapshot is deleted.
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path().join("snapshots");
     fs::create_dir(&folder).unwrap();
-    fs::write(folder.join(&former_name), &former).unwrap();
+    fs::write(folder.join(&previous_name), &previous).unwrap();
     fs::write(folder.join(&complete_name), &complete).unwrap();
     let snapshots = open_snapshots(directory.path());
     assert_eq!(read(&snapshots.latest().unwrap()).unwrap(), body(2));
@@ -183,7 +183,8 @@ fn corrupt_snapshot_fails_read_with_file_name() {
     let path = write(&open_snapshots(directory.path()), 1).path;
     for position in [0, 1_000, 100_000, 199_999] {
         flip_bit(&path, position);
-        let error = read(&open_snapshots(directory.path()).latest().unwrap()).expect_err("it is damaged");
+        let error =
+            read(&open_snapshots(directory.path()).latest().unwrap()).expect_err("corruption should be detected");
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
         flip_bit(&path, position);
@@ -201,8 +202,8 @@ fn snapshot_without_footer_is_rejected() {
     let whole = fs::read(&path).unwrap();
     for length in [0, 10, 1_000, whole.len() - 1] {
         fs::write(&path, &whole[..length]).unwrap();
-        let opened = SnapshotStore::open(&DataDir::open(directory.path()).unwrap());
-        let error = opened.expect_err("the footer is missing");
+        let result = SnapshotStore::open(&DataDir::open(directory.path()).unwrap());
+        let error = result.expect_err("the footer is missing");
         assert!(matches!(error, OpenError::Corrupt(_)), "{error:?}");
         assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
     }
@@ -211,9 +212,9 @@ fn snapshot_without_footer_is_rejected() {
 /// Receives a file as from a peer.
 fn receive(snapshots: &SnapshotStore, bytes: &[u8], size_bytes: u64) -> Result<SnapshotFile, StorageError> {
     let mut receiver = snapshots.receive("received", 9, size_bytes)?;
-    for piece in bytes.chunks(10_001) {
+    for chunk in bytes.chunks(10_001) {
         receiver
-            .write_all(piece)
+            .write_all(chunk)
             .map_err(|_| StorageError::Misused("rejected during the transfer"))?;
     }
     receiver.commit()

@@ -16,25 +16,25 @@ use std::{
 use bytes::Bytes;
 use roster::{
     model::{ClusterId, NodeId, NodeName},
-    storage::{DataDir, Identity, LogLimits, LogStore, Marker, OpenError, Record, StorageError},
+    storage::{DataDir, Identity, LogLimits, LogStorage as _, LogStore, Marker, OpenError, Record, StorageError},
 };
 
 /// The timeout of every wait.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The environment variable with the role of a child process.
 const ROLE: &str = "STORAGE_TEST_ROLE";
 /// The environment variable with the directory of a child process.
 const DIRECTORY: &str = "STORAGE_TEST_DIRECTORY";
 
 /// Limits with little memory, so that reads reach the disk and writes reach table files.
-pub(crate) const SMALL: LogLimits = LogLimits {
+pub(crate) const SMALL_LIMITS: LogLimits = LogLimits {
     tail_max_bytes: 4 << 10,
     write_buffer_bytes: 64 << 10,
 };
 
 /// Returns a record whose bytes depend only on its index and a generation.
 pub(crate) fn record(index: u64, generation: u8) -> Record {
-    let length = 20 + usize::try_from(index % 90).expect("the number is small");
+    let length = 20 + usize::try_from(index % 90).unwrap();
     let mut bytes = vec![generation; length];
     bytes[..8].copy_from_slice(&index.to_le_bytes());
     Record {
@@ -53,7 +53,7 @@ pub(crate) fn open(path: &Path) -> LogStore {
 }
 
 pub(crate) fn open_with(path: &Path, limits: LogLimits) -> LogStore {
-    try_open(path, limits).expect("the log can be opened")
+    try_open(path, limits).unwrap()
 }
 
 pub(crate) fn try_open(path: &Path, limits: LogLimits) -> Result<LogStore, OpenError> {
@@ -64,30 +64,44 @@ pub(crate) fn try_open(path: &Path, limits: LogLimits) -> Result<LogStore, OpenE
 /// Appends records and waits until they are synced.
 pub(crate) fn append(log: &LogStore, records: Vec<Record>) -> Result<(), StorageError> {
     let (sender, receiver) = mpsc::channel();
-    log.append(
-        records,
-        Box::new(move |outcome| sender.send(outcome).expect("the test waits")),
-    );
-    receiver.recv_timeout(DEADLINE).expect("the callback is called")
+    log.append(records, Box::new(move |result| sender.send(result).unwrap()));
+    receiver.recv_timeout(TIMEOUT).unwrap()
 }
 
 /// Writes a marker and waits until it is synced.
-pub(crate) fn mark(log: &LogStore, marker: Marker, bytes: &'static [u8]) -> Result<(), StorageError> {
+pub(crate) fn set_marker(log: &LogStore, marker: Marker, bytes: &'static [u8]) -> Result<(), StorageError> {
     let (sender, receiver) = mpsc::channel();
-    let done = Box::new(move |outcome| sender.send(outcome).expect("the test waits"));
+    let done = Box::new(move |result| sender.send(result).unwrap());
     log.set_marker(marker, Bytes::from_static(bytes), Some(done));
-    receiver.recv_timeout(DEADLINE).expect("the callback is called")
+    receiver.recv_timeout(TIMEOUT).unwrap()
+}
+
+/// Appends one record and blocks the writer in its callback until the caller sends on the first channel. The second
+/// channel reports the end of the callback.
+pub(crate) fn block_writer(log: &LogStore, index: u64) -> (mpsc::Sender<()>, mpsc::Receiver<()>) {
+    let (entered_tx, entered_rx) = mpsc::channel();
+    let (release_tx, release_rx) = mpsc::channel();
+    let (finished_tx, finished_rx) = mpsc::channel();
+    let done = move |result: Result<(), StorageError>| {
+        result.unwrap();
+        entered_tx.send(()).unwrap();
+        release_rx.recv().unwrap();
+        finished_tx.send(()).unwrap();
+    };
+    log.append(records(index..index + 1, 1), Box::new(done));
+    entered_rx.recv_timeout(TIMEOUT).unwrap();
+    (release_tx, finished_rx)
 }
 
 pub(crate) fn read_all(log: &LogStore) -> Vec<Record> {
-    log.read(0..u64::MAX, usize::MAX).expect("the log is readable")
+    log.read(0..u64::MAX, usize::MAX).unwrap()
 }
 
 /// Polls until a condition holds.
-pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < DEADLINE, "timed out waiting until {what}");
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let started_at = Instant::now();
+    while !condition() {
+        assert!(started_at.elapsed() < TIMEOUT, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -95,52 +109,48 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 /// Copies all files as a `kill -9` at this moment would leave them. RocksDB changes files in the background, so the
 /// copy is repeated if any of them has changed meanwhile.
 pub(crate) fn crash(path: &Path) -> tempfile::TempDir {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let copy = tempfile::tempdir().expect("a temporary directory");
-        let before = stamps(path);
+        let copy = tempfile::tempdir().unwrap();
+        let before = file_states(path);
         copy_tree(path, copy.path());
-        if before == stamps(path) {
+        if before == file_states(path) {
             return copy;
         }
-        assert!(started.elapsed() < DEADLINE, "{} keeps changing", path.display());
+        assert!(started_at.elapsed() < TIMEOUT, "{} keeps changing", path.display());
     }
 }
 
 /// Returns the path, size and modification time of all files below a directory.
-fn stamps(path: &Path) -> Vec<(PathBuf, u64, SystemTime)> {
-    let mut stamps = Vec::new();
+fn file_states(path: &Path) -> Vec<(PathBuf, u64, SystemTime)> {
+    let mut file_states = Vec::new();
     let mut directories = vec![path.to_owned()];
     while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory).expect("the directory can be read") {
-            let path = entry.expect("the directory can be read").path();
+        for entry in fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
             match fs::metadata(&path) {
                 Ok(found) if found.is_dir() => directories.push(path),
-                Ok(found) => stamps.push((
-                    path,
-                    found.len(),
-                    found.modified().expect("the file system records times"),
-                )),
+                Ok(found) => file_states.push((path, found.len(), found.modified().unwrap())),
                 Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}"),
             }
         }
     }
-    stamps.sort();
-    stamps
+    file_states.sort();
+    file_states
 }
 
 fn copy_tree(from: &Path, to: &Path) {
-    for entry in fs::read_dir(from).expect("the directory can be read") {
-        let entry = entry.expect("the directory can be read");
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
         let target = to.join(entry.file_name());
-        if entry.file_type().expect("the file has a type").is_dir() {
-            fs::create_dir_all(&target).expect("the directory can be created");
+        if entry.file_type().unwrap().is_dir() {
+            fs::create_dir_all(&target).unwrap();
             copy_tree(&entry.path(), &target);
         } else {
             // RocksDB may delete a file that it no longer needs.
             match fs::copy(entry.path(), target) {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                result => drop(result.expect("the file can be copied")),
+                result => drop(result.unwrap()),
             }
         }
     }
@@ -148,38 +158,34 @@ fn copy_tree(from: &Path, to: &Path) {
 
 /// Returns the files in a directory that have this extension and aren't empty, sorted by name.
 pub(crate) fn files(directory: &Path, extension: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory)
-        .expect("the directory can be read")
-        .map(|entry| entry.expect("the directory can be read").path());
+    let entries = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = entries
         .filter(|path| path.extension().is_some_and(|found| found == extension))
         .collect();
-    files.retain(|path| fs::metadata(path).expect("the file exists").len() > 0);
+    files.retain(|path| fs::metadata(path).unwrap().len() > 0);
     files.sort();
     files
 }
 
 pub(crate) fn flip_bit(path: &Path, position: usize) {
-    let mut bytes = fs::read(path).expect("the file is readable");
+    let mut bytes = fs::read(path).unwrap();
     bytes[position] ^= 0x10;
-    fs::write(path, bytes).expect("the file is writable");
+    fs::write(path, bytes).unwrap();
 }
 
 /// Returns a counter, and an `on_fatal` callback that increments it.
 pub(crate) fn fatal_counter() -> (Arc<AtomicUsize>, impl Fn(StorageError) + Send + Sync + 'static) {
     let count = Arc::new(AtomicUsize::new(0));
-    let counted = Arc::clone(&count);
+    let counter = Arc::clone(&count);
     (count, move |_| {
-        counted.fetch_add(1, Ordering::SeqCst);
+        counter.fetch_add(1, Ordering::SeqCst);
     })
 }
 
 /// Runs the ignored test `child` of this program as a separate process. The shell script `wrapper` starts it with
 /// `"$@"`. Returns the process's standard output and standard error.
 pub(crate) fn run_child(role: &str, directory: &Path, wrapper: &str) -> String {
-    let output = child_command(role, directory, wrapper)
-        .output()
-        .expect("a shell can be started");
+    let output = child_command(role, directory, wrapper).output().unwrap();
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
     text
@@ -190,7 +196,7 @@ pub(crate) fn child_command(role: &str, directory: &Path, wrapper: &str) -> Comm
     let mut command = Command::new("sh");
     command
         .args(["-c", wrapper, "sh"])
-        .arg(std::env::current_exe().expect("the path of this program is known"))
+        .arg(std::env::current_exe().unwrap())
         .args(["--exact", "failure::child", "--ignored", "--nocapture"])
         .env(ROLE, role)
         .env(DIRECTORY, directory);

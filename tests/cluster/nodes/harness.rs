@@ -15,7 +15,7 @@ use roster::{
     peer::ForwardHandler,
     raft::DiskSpace,
     registry::Outcome,
-    service::{self, Api, Forwards},
+    service::{Api, Forwards},
     watch::HubLimits,
     wire::{
         internal::{
@@ -100,8 +100,9 @@ impl Nodes {
 
 /// Returns a client that calls a node's API without a network, so that only the node itself buffers messages.
 pub(crate) fn registry(node: &Node) -> RegistryClient<Api> {
-    let (_reporter, health) = service::health();
-    RegistryClient::new(Api::new(node.clone(), health))
+    let api = Api::new(axum::Router::new());
+    api.start(node.clone());
+    RegistryClient::new(api)
 }
 
 /// Returns the time after a duration from now.

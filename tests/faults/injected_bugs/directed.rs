@@ -16,7 +16,7 @@ use roster::{
     lease_clock::LeaseClock,
     model::{LeaseId, LeaseTime, NodeId, Scope, Selector, Term},
     registry::State,
-    storage::{DataDir, LogStore, Marker, Record},
+    storage::{DataDir, LogStorage as _, LogStore, Marker, Record},
     watch::{Delivery, Start},
     wire::internal::{
         self, ConfirmLeaderRequest, ForwardCommand, ForwardRequest, forward_failure, forward_request::Request,
@@ -118,13 +118,13 @@ fn granted_vote_survives_power_cut(folder: &Path) -> TestResult {
     block_on(async {
         let (before, after) = (folder.join("before"), folder.join("after"));
         let lone = SingleNode::start(&before).await?;
-        let syncs = lone.log.sync_count();
+        let syncs = lone.log.stats().syncs;
         if !request_vote(&lone, 2, TERM).await? {
             return Err("a new node rejected the first vote request".into());
         }
         // The power cut happens now: the copy lacks everything that was only queued for the writer.
         copy(&before, &after)?;
-        let synced = lone.log.sync_count() > syncs;
+        let synced = lone.log.stats().syncs > syncs;
         lone.stop().await?;
         let lone = SingleNode::start(&after).await?;
         let stored = lone.log.marker(Marker::Vote);
@@ -163,7 +163,7 @@ fn acknowledged_write_is_synced(folder: &Path) -> TestResult {
         let term = lone.wait_until_leader().await?;
         for number in 0..WRITES {
             let index = lone.register(term, number).await?.index;
-            let durable = lone.log.durable_last_index();
+            let durable = lone.log.stats().durable_index;
             if durable.is_none_or(|durable| durable < index.0) {
                 lone.stop().await?;
                 return Ok(Err(format!(
@@ -177,7 +177,7 @@ fn acknowledged_write_is_synced(folder: &Path) -> TestResult {
     })
 }
 
-/// Row 19: the log's writer confirms an append only after a sync, which RocksDB itself counts.
+/// Row 19: the log's writer confirms an append only after a sync.
 fn confirmed_append_is_synced(folder: &Path) -> TestResult {
     const APPENDS: u64 = 100;
     let data_dir = DataDir::open(folder)?;
@@ -185,7 +185,7 @@ fn confirmed_append_is_synced(folder: &Path) -> TestResult {
     data_dir.save_identity(&identity()?)?;
     let mut found = Ok(format!("{APPENDS} appends, each synced before it was confirmed"));
     for index in 0..APPENDS {
-        let before = log.sync_count();
+        let before = log.stats().syncs;
         let (done, confirmed) = mpsc::channel();
         let record = Record {
             index,
@@ -193,7 +193,7 @@ fn confirmed_append_is_synced(folder: &Path) -> TestResult {
         };
         log.append(vec![record], Box::new(move |outcome| drop(done.send(outcome))));
         confirmed.recv_timeout(Duration::from_secs(30))??;
-        if log.sync_count() == before {
+        if log.stats().syncs == before {
             found = Err(format!("the append of record {index} was confirmed without a sync"));
             break;
         }

@@ -4,7 +4,7 @@ use std::{io, path::Path};
 
 use prost::Message as _;
 use roster::{
-    storage::{DataDir, LogStore},
+    storage::{DataDir, LogStorage as _, LogStore},
     wire::internal::{LogRecord, log_record::Payload as LogPayload},
 };
 

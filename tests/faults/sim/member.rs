@@ -16,7 +16,7 @@ use hyper_util::{
 };
 use roster::{
     model::{ClusterId, Member, NodeId},
-    node::{Clock, FORMAT_DELAY, Node, NodeParts, bootstrap},
+    node::{Clock, FORMAT_DELAY, Node, NodeParts},
     peer::{self, BootstrapHandler, PeerHandlers, PeerService, Peers, PeersConfig},
     raft::{DiskSpace, InitializeError, Raft, RaftOptions},
     service::{self, Api},
@@ -221,9 +221,9 @@ impl Machine {
         });
         tokio::spawn(serve_clients(node.clone()));
         if self.disk.has_log() {
-            let (name, raft) = (self.identity().name, raft.clone());
+            let raft = raft.clone();
             tokio::spawn(async move {
-                bootstrap::announce_to_members(name, raft.members(), peers).await;
+                peers.greet_all(&raft.members()).await;
                 raft.elect_if_no_leader().await;
             });
         }
@@ -296,8 +296,8 @@ fn text(error: impl ToString) -> String {
 
 /// Serves the client port like `server`, but without its limits on connections.
 async fn serve_clients(node: Node) -> io::Result<()> {
-    let (_reporter, health) = service::health();
-    let api = Api::new(node, health);
+    let api = Api::new(axum::Router::new());
+    api.start(node);
     let mut connections = Box::pin(network::listen(CLIENT_PORT).await?);
     while let Some(connection) = connections.next().await {
         let (connection, service) = (connection?, TowerToHyperService::new(api.clone()));

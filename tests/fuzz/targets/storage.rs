@@ -38,9 +38,14 @@ pub(crate) fn run_identity(bytes: &[u8]) -> Verdict {
         Some((&WITHOUT_CHECKSUM, body)) => durable::with_checksum(String::from_utf8_lossy(body).into_owned()),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
-    let read = Identity::from_text(&text);
+    let read = Identity::from_text("identity".as_ref(), &text);
     if let Ok(identity) = &read {
-        assert_eq!(Identity::from_text(&identity.to_text()).as_ref(), Ok(identity));
+        assert_eq!(
+            Identity::from_text("identity".as_ref(), &identity.to_text())
+                .ok()
+                .as_ref(),
+            Some(identity)
+        );
     }
     Verdict::of(&read)
 }
@@ -121,7 +126,7 @@ pub(crate) fn run_snapshot_file(bytes: &[u8]) -> Verdict {
     match snapshot.read().read_to_end(&mut read) {
         Ok(_) => {
             assert!(
-                footer.fits(crc32c::crc32c(body)) && read == body,
+                footer.matches(crc32c::crc32c(body)) && read == body,
                 "damaged data was accepted"
             );
             Verdict::Accepted
@@ -151,13 +156,13 @@ pub(crate) fn run_write_ahead_log(bytes: &[u8]) -> Verdict {
     if input.byte() != 0 {
         let log = input.rest();
         return match wal::read(log).expect("reads from memory succeed") {
-            wal::Verdict::Whole => Verdict::Accepted,
+            wal::Verdict::Intact => Verdict::Accepted,
             wal::Verdict::Torn { offset } => {
                 assert!(offset <= log.len() as u64);
                 Verdict::Rejected
             }
-            wal::Verdict::Damaged { offset, later } => {
-                assert!(offset < later && later < log.len() as u64);
+            wal::Verdict::Damaged { offset, next_valid } => {
+                assert!(offset < next_valid && next_valid < log.len() as u64);
                 Verdict::Rejected
             }
         };
@@ -171,7 +176,7 @@ pub(crate) fn run_write_ahead_log(bytes: &[u8]) -> Verdict {
     }
     assert_eq!(
         wal::read(log.as_slice()).expect("reads from memory succeed"),
-        wal::Verdict::Whole
+        wal::Verdict::Intact
     );
     // The input also determines the position of the damage.
     let at = bytes

@@ -1,0 +1,433 @@
+//! Forms a new cluster, or joins the one that another node forms.
+//!
+//! The node that `--initial-cluster` lists first creates the cluster once *all* listed nodes respond and are empty. It
+//! generates a cluster id, stores it durably, and sends it to the other nodes. Each of them stores it before it
+//! responds. Only then does the first node start the log. Before a node has a cluster, it casts no votes and appends
+//! nothing.
+//!
+//! If a node has no data but its peers already have a running cluster, the node has lost its disk or was never a
+//! member. It must not return under its old id, so it stops.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tokio::{sync::Notify, time::Instant};
+use tonic::Status;
+
+use crate::{
+    model::{ClusterId, Member, NodeId, NodeName},
+    peer::{BootstrapHandler, Peers},
+    storage::{DataDir, Identity, StorageError},
+    wire::{
+        FORMAT, FieldErrors,
+        internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse, NodeInfo},
+        member::{initial_members_from_proto, member_to_node_info},
+    },
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between log messages about nodes that haven't responded yet.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+/// The id of the node that creates the cluster. A node's id is its position in `--initial-cluster`.
+const FIRST_NODE: NodeId = NodeId(1);
+
+/// The names and peer addresses of nodes.
+type NodeList = [(NodeName, String)];
+
+/// A fatal error that prevents a node from joining its cluster.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BootstrapError {
+    #[error(
+        "can't join cluster {cluster_id}: it is already running on {peer}, and this node has no data. Restore this \
+         node's original data directory. If the directory is lost, leave the node stopped, because \
+         this version can't replace a member"
+    )]
+    ClusterExists { peer: String, cluster_id: String },
+    #[error(
+        "{peer} at {address} belongs to cluster {remote}, but this node's data directory belongs to cluster {local}: \
+         check the addresses and data directories of both nodes"
+    )]
+    ClusterMismatch {
+        peer: String,
+        address: String,
+        remote: String,
+        local: ClusterId,
+    },
+    #[error(
+        "the node at {address} is named {actual:?}, but --initial-cluster lists it as {expected}: check the names and \
+         addresses"
+    )]
+    NameMismatch {
+        address: String,
+        actual: String,
+        expected: NodeName,
+    },
+    #[error(
+        "--initial-cluster lists {name} at position {position}, but it was at position {node_id} when the bootstrap \
+         started: use the original order on all nodes"
+    )]
+    OrderMismatch { name: String, position: u64, node_id: u64 },
+    #[error("can't form a cluster with the nodes of --initial-cluster: {0}")]
+    InvalidMembers(#[from] FieldErrors),
+    #[error("could not store this node's identity: {0}")]
+    Storage(#[from] StorageError),
+}
+
+/// Joins the cluster, and serves the Hello and Bootstrap RPCs. Clones share their state.
+#[derive(Clone)]
+pub(super) struct Bootstrap {
+    name: NodeName,
+    client_address: String,
+    data_dir: DataDir,
+    /// True once this node knows that its cluster has started its log.
+    is_complete: Arc<AtomicBool>,
+    identity_saved: Arc<Notify>,
+}
+
+impl Bootstrap {
+    pub(super) fn new(name: NodeName, client_address: String, data_dir: DataDir, has_log: bool) -> Self {
+        Self {
+            name,
+            client_address,
+            data_dir,
+            is_complete: Arc::new(has_log.into()),
+            identity_saved: Arc::default(),
+        }
+    }
+
+    /// Reports the cluster as running in all further responses to Hello.
+    pub(super) fn mark_complete(&self) {
+        self.is_complete.store(true, Ordering::SeqCst);
+    }
+
+    /// Waits until this node has a durable identity, and returns it. If this node has created the cluster, also returns
+    /// the members with which it must initialize the log.
+    pub(super) async fn join(
+        &self,
+        nodes: &NodeList,
+        peers: &Peers,
+    ) -> Result<(Identity, Option<Vec<Member>>), BootstrapError> {
+        let is_first = match self.data_dir.identity() {
+            // This node has crashed between storing its identity and starting the log.
+            Some(identity) if identity.node_id == FIRST_NODE && !self.is_complete.load(Ordering::SeqCst) => true,
+            Some(identity) => return Ok((identity.clone(), None)),
+            None => nodes.first().is_some_and(|(name, _)| *name == self.name),
+        };
+        let cluster_id = self.data_dir.identity().map(|identity| identity.cluster_id);
+        let mut logged_at = Instant::now();
+        loop {
+            let result = self.probe(nodes, peers, is_first, cluster_id).await;
+            // All members store their identity before the cluster starts. If this node has one by now, it is a member,
+            // even if the probe has found a running cluster.
+            if !is_first && let Some(identity) = self.data_dir.identity() {
+                return Ok((identity.clone(), None));
+            }
+            let (infos, missing) = result?;
+            if is_first && missing.is_empty() {
+                let members = initial_members_from_proto(infos)?;
+                let identity = self.create_cluster(cluster_id, &members, peers).await?;
+                return Ok((identity, Some(members)));
+            }
+            if logged_at.elapsed() >= LOG_INTERVAL {
+                logged_at = Instant::now();
+                tracing::info!(?missing, "waiting for the nodes of the initial cluster");
+            }
+            let _ = tokio::time::timeout(RETRY_INTERVAL, self.identity_saved.notified()).await;
+        }
+    }
+
+    /// Sends Hello to each node and checks the response. Returns the nodes that have responded, and the names of the
+    /// others. Stops early if this node is waiting for an identity and has received one.
+    async fn probe<'a>(
+        &self,
+        nodes: &'a NodeList,
+        peers: &Peers,
+        is_first: bool,
+        cluster_id: Option<ClusterId>,
+    ) -> Result<(Vec<NodeInfo>, Vec<&'a NodeName>), BootstrapError> {
+        let (mut infos, mut missing) = (Vec::new(), Vec::new());
+        for (node_id, (name, address)) in (FIRST_NODE.0..).zip(nodes) {
+            if !is_first && self.data_dir.identity().is_some() {
+                break;
+            }
+            let hello = if *name == self.name {
+                self.hello(HelloRequest::default())
+            } else if let Ok(hello) = peers.hello(address).await {
+                hello
+            } else {
+                missing.push(name);
+                continue;
+            };
+            check_name(&hello, name, address)?;
+            if hello.bootstrapped || cluster_id.is_some_and(|id| check_cluster(&hello, address, id).is_err()) {
+                return Err(BootstrapError::ClusterExists {
+                    peer: hello.name,
+                    cluster_id: hello.cluster_id,
+                });
+            }
+            if is_first {
+                check_order(&hello, node_id)?;
+            }
+            infos.push(NodeInfo {
+                node_id,
+                name: hello.name,
+                peer_address: address.clone(),
+                client_address: hello.client_address,
+            });
+        }
+        Ok((infos, missing))
+    }
+
+    /// Stores the cluster id, or a new one, on this node and then on all other members.
+    async fn create_cluster(
+        &self,
+        cluster_id: Option<ClusterId>,
+        members: &[Member],
+        peers: &Peers,
+    ) -> Result<Identity, BootstrapError> {
+        let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the range excludes 0");
+        let cluster_id = cluster_id.unwrap_or_else(random_id);
+        let result = self.save_identity(cluster_id, FIRST_NODE);
+        // Another node that also lists itself first may have assigned an id to this node since the probe.
+        check_order(&self.hello(HelloRequest::default()), FIRST_NODE.0)?;
+        let identity = result?;
+
+        let request = BootstrapRequest {
+            cluster_id: cluster_id.to_string(),
+            members: members.iter().map(member_to_node_info).collect(),
+        };
+        for member in members.iter().filter(|member| member.name != self.name) {
+            while let Err(error) = peers.bootstrap(&member.peer_address, request.clone()).await {
+                tracing::debug!(member = %member.name, %error, "could not send the cluster identity to a member");
+                if let Ok(hello) = peers.hello(&member.peer_address).await {
+                    check_name(&hello, &member.name, &member.peer_address)?;
+                    check_cluster(&hello, &member.peer_address, cluster_id)?;
+                    check_order(&hello, member.node_id.0)?;
+                }
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+        Ok(identity)
+    }
+
+    /// Stores the identity that the first node has sent. This is idempotent. Blocks on disk I/O.
+    fn accept_identity(&self, request: BootstrapRequest) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let cluster_id = ClusterId::parse(&request.cluster_id).ok_or("cluster_id: must be 16 hex digits")?;
+        let members = initial_members_from_proto(request.members)?;
+        let Some(&Member { node_id, .. }) = members.iter().find(|member| member.name == self.name) else {
+            return Err(format!("the initial cluster doesn't include {}", self.name).into());
+        };
+        match self.data_dir.identity() {
+            Some(identity) if identity.cluster_id != cluster_id => {
+                Err(format!("this node belongs to cluster {}", identity.cluster_id).into())
+            }
+            Some(identity) if identity.node_id != node_id => {
+                Err(format!("this node has id {}, not {node_id}", identity.node_id).into())
+            }
+            _ => Ok(self.save_identity(cluster_id, node_id).map(drop)?),
+        }
+    }
+
+    fn save_identity(&self, cluster_id: ClusterId, node_id: NodeId) -> Result<Identity, StorageError> {
+        let identity = Identity {
+            cluster_id,
+            node_id,
+            name: self.name.clone(),
+        };
+        self.data_dir.save_identity(&identity)?;
+        self.identity_saved.notify_one();
+        Ok(identity)
+    }
+}
+
+impl BootstrapHandler for Bootstrap {
+    fn hello(&self, _request: HelloRequest) -> HelloResponse {
+        let identity = self.data_dir.identity();
+        HelloResponse {
+            name: self.name.to_string(),
+            cluster_id: identity.map_or_else(String::new, |identity| identity.cluster_id.to_string()),
+            node_id: identity.map_or(0, |identity| identity.node_id.0),
+            empty: identity.is_none(),
+            client_address: self.client_address.clone(),
+            bootstrapped: self.is_complete.load(Ordering::SeqCst),
+            format: FORMAT,
+        }
+    }
+
+    fn bootstrap(&self, request: BootstrapRequest) -> BoxFuture<'static, Result<BootstrapResponse, Status>> {
+        let this = self.clone();
+        Box::pin(async move {
+            match tokio::task::spawn_blocking(move || this.accept_identity(request)).await {
+                Ok(Ok(())) => Ok(BootstrapResponse {}),
+                Ok(Err(error)) => Err(Status::failed_precondition(error.to_string())),
+                Err(_) => Err(Status::unavailable("this node is shutting down")),
+            }
+        })
+    }
+}
+
+/// Checks after a restart that the members and the nodes in `--initial-cluster` belong to this node's cluster. If they
+/// don't, this node was started with the wrong data directory.
+pub(super) async fn check_members(
+    identity: &Identity,
+    members: Vec<Member>,
+    initial_cluster: &NodeList,
+    peers: &Peers,
+) -> Result<(), BootstrapError> {
+    let is_member = |address| members.iter().any(|member| member.peer_address == address);
+    let others = initial_cluster.iter().filter(|node| !is_member(node.1.as_str()));
+    let nodes = members.iter().map(|member| (&member.name, &member.peer_address));
+    for (name, address) in nodes.chain(others.map(|(name, address)| (name, address))) {
+        // Unreachable nodes can be skipped, because every later call carries the cluster id. A node with another name
+        // has merely taken over the former address of a member.
+        if *name != identity.name
+            && let Ok(hello) = peers.hello(address).await
+            && hello.name == name.as_str()
+        {
+            check_cluster(&hello, address, identity.cluster_id)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_name(hello: &HelloResponse, expected: &NodeName, address: &str) -> Result<(), BootstrapError> {
+    if hello.name == expected.as_str() {
+        return Ok(());
+    }
+    Err(BootstrapError::NameMismatch {
+        address: address.to_owned(),
+        actual: hello.name.clone(),
+        expected: expected.clone(),
+    })
+}
+
+fn check_cluster(hello: &HelloResponse, address: &str, local: ClusterId) -> Result<(), BootstrapError> {
+    if hello.empty || hello.cluster_id == local.to_string() {
+        return Ok(());
+    }
+    Err(BootstrapError::ClusterMismatch {
+        peer: hello.name.clone(),
+        address: address.to_owned(),
+        remote: hello.cluster_id.clone(),
+        local,
+    })
+}
+
+/// Checks that a node's stored id still matches its position in `--initial-cluster`. Otherwise two nodes could get the
+/// same id.
+fn check_order(hello: &HelloResponse, position: u64) -> Result<(), BootstrapError> {
+    if hello.empty || hello.node_id == position {
+        return Ok(());
+    }
+    Err(BootstrapError::OrderMismatch {
+        name: hello.name.clone(),
+        position,
+        node_id: hello.node_id,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::PeersConfig;
+
+    fn info(node_id: u64, name: &str) -> NodeInfo {
+        NodeInfo {
+            node_id,
+            name: name.to_owned(),
+            peer_address: "127.0.0.1:7500".to_owned(),
+            client_address: "127.0.0.1:7400".to_owned(),
+        }
+    }
+
+    #[test]
+    fn invalid_members_are_rejected_and_not_stored() {
+        let long = "x".repeat(100_000);
+        let cases = [
+            (vec![info(0, "n1")], "members[0].node_id: must not be 0"),
+            (vec![info(1, "n1"), info(1, "n2")], "members[1].node_id: "),
+            (vec![info(1, "n1"), info(2, "n1")], "members[1].name: "),
+            (vec![info(1, "n 1")], "members[0].name: "),
+            (
+                vec![NodeInfo {
+                    peer_address: long.clone(),
+                    ..info(1, "n1")
+                }],
+                "members[0].peer_address: is 100000 bytes long",
+            ),
+            (
+                vec![
+                    info(1, "n1"),
+                    NodeInfo {
+                        client_address: long,
+                        ..info(2, "n2")
+                    },
+                ],
+                "members[1].client_address: is 100000 bytes long",
+            ),
+            (
+                (1..=10).map(|id| info(id, &format!("n{id}"))).collect(),
+                "members: has 10 members",
+            ),
+        ];
+        for (members, expected) in cases {
+            let (bootstrap, _directory) = empty_node("n1");
+            let problem = accept(&bootstrap, members).expect_err(expected);
+            assert!(problem.starts_with(expected), "{problem}");
+            assert_eq!(bootstrap.data_dir.identity(), None);
+        }
+    }
+
+    fn empty_node(name: &str) -> (Bootstrap, tempfile::TempDir) {
+        let directory = tempfile::tempdir().unwrap();
+        let (name, data_dir) = (NodeName::parse(name).unwrap(), DataDir::open(directory.path()).unwrap());
+        (Bootstrap::new(name, String::new(), data_dir, false), directory)
+    }
+
+    fn accept(bootstrap: &Bootstrap, members: Vec<NodeInfo>) -> Result<(), String> {
+        let cluster_id = "00000000000000ff".to_owned();
+        let result = bootstrap.accept_identity(BootstrapRequest { cluster_id, members });
+        result.map_err(|error| error.to_string())
+    }
+
+    fn peers(bootstrap: &Bootstrap) -> Arc<Peers> {
+        Peers::new(PeersConfig {
+            name: bootstrap.name.clone(),
+            runtime: tokio::runtime::Handle::current(),
+            connector: Default::default(),
+        })
+    }
+
+    #[test]
+    fn other_node_id_in_the_same_cluster_is_rejected() {
+        let (bootstrap, _directory) = empty_node("n2");
+        accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
+        accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
+        let problem = accept(&bootstrap, vec![info(2, "n1"), info(1, "n2")]).unwrap_err();
+        assert_eq!(problem, "this node has id 2, not 1");
+    }
+
+    #[tokio::test]
+    async fn formation_does_not_resume_with_a_reordered_list() {
+        let (bootstrap, _directory) = empty_node("n1");
+        accept(&bootstrap, vec![info(1, "n1")]).unwrap();
+        let nodes = ["n2", "n1"].map(|name| (NodeName::parse(name).unwrap(), "127.0.0.1:1".to_owned()));
+        let error = bootstrap.join(&nodes, &peers(&bootstrap)).await.unwrap_err();
+        assert!(error.to_string().contains("n1 at position 2, but it was at position 1"));
+    }
+
+    #[tokio::test]
+    async fn competing_first_node_is_reported_as_order_mismatch() {
+        let (bootstrap, _directory) = empty_node("n2");
+        accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
+        let result = bootstrap.create_cluster(None, &[], &peers(&bootstrap)).await;
+        assert!(matches!(result, Err(BootstrapError::OrderMismatch { .. })));
+        assert_eq!(bootstrap.data_dir.identity().unwrap().node_id, NodeId(2));
+    }
+}
