@@ -1,14 +1,13 @@
-//! Moves work that waits for the disk, or needs much processor time, away from the threads that must respond quickly.
+//! Runs blocking I/O and CPU-heavy work off the async worker threads.
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     task::JoinError,
 };
 
-/// Runs `work` on a thread for blocking work, and waits for its result.
+/// Runs `work` on the blocking thread pool, and waits for its result.
 ///
-/// A single-threaded runtime runs it on the current thread instead. So the order of events is the same each time, which
-/// simulations need.
+/// A single-threaded runtime runs it on the current thread instead, which keeps simulations deterministic.
 ///
 /// # Errors
 /// Returns an error if `work` panicked, or if the runtime is shutting down and hasn't started it.
@@ -21,12 +20,12 @@ pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
 pub(crate) fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Send {
-    let started = match Handle::current().runtime_flavor() {
+    let task = match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => Err(work),
         _ => Ok(tokio::task::spawn_blocking(work)),
     };
     async move {
-        match started {
+        match task {
             Ok(task) => task.await,
             Err(work) => Ok(work()),
         }
@@ -40,24 +39,24 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn single_threaded_runtime_runs_work_in_place() {
-        let here = thread::current().id();
-        assert_eq!(run(move || thread::current().id()).await.unwrap(), here);
+    async fn single_threaded_runtime_runs_work_inline() {
+        let caller_thread = thread::current().id();
+        assert_eq!(run(move || thread::current().id()).await.unwrap(), caller_thread);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn spawned_work_runs_before_it_is_awaited() {
         let (sender, receiver) = std::sync::mpsc::channel();
-        let started = spawn(move || sender.send(7).is_ok());
-        // `recv` blocks this thread, so another one ran the work.
+        let task = spawn(move || sender.send(7).is_ok());
+        // `recv` blocks this thread, so the work must run on another thread.
         assert_eq!(receiver.recv(), Ok(7));
-        assert!(started.await.unwrap());
+        assert!(task.await.unwrap());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn multi_threaded_runtime_runs_work_elsewhere() {
+    async fn multi_threaded_runtime_uses_blocking_pool() {
         let worker = tokio::spawn(async { (thread::current().id(), run(|| thread::current().id()).await.unwrap()) });
-        let (worker, worked) = worker.await.unwrap();
-        assert_ne!(worker, worked);
+        let (worker, blocking_thread) = worker.await.unwrap();
+        assert_ne!(worker, blocking_thread);
     }
 }

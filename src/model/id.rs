@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-macro_rules! number {
+macro_rules! u64_newtype {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -19,8 +19,8 @@ macro_rules! number {
         }
 
         impl $name {
-            /// Returns the number for the API, which has no unsigned 64-bit fields. Numbers above `i64::MAX` don't
-            /// occur: parsing rejects them, and counters can't reach them.
+            /// Converts to `i64`, because the API has no unsigned 64-bit fields. Values never exceed `i64::MAX`:
+            /// parsing rejects larger ones, and counters can't reach them.
             #[must_use]
             pub fn as_i64(self) -> i64 {
                 i64::try_from(self.0).unwrap_or(i64::MAX)
@@ -29,29 +29,29 @@ macro_rules! number {
     };
 }
 
-number! {
+u64_newtype! {
     /// A node's id in the cluster. It isn't reused after the node has been removed.
     NodeId
 }
-number! {
+u64_newtype! {
     /// A Raft term.
     Term
 }
-number! {
-    /// A position in the Raft log, from 0.
+u64_newtype! {
+    /// A position in the Raft log, starting at 0.
     LogIndex
 }
-number! {
+u64_newtype! {
     /// A position in the registry's history. Each command that changes something increments it by one, and so does each
     /// lease expiry. A new registry is at revision 0.
     Revision
 }
-number! {
+u64_newtype! {
     /// A lease's id. The state machine assigns ids in sequence from 1 and never reuses them. Callers may choose ids
-    /// from [`LeaseId::FIRST_CALLER_CHOSEN`] on.
+    /// starting at [`LeaseId::FIRST_CALLER_CHOSEN`].
     LeaseId
 }
-number! {
+u64_newtype! {
     /// A number that the owner increases each time the instance restarts, to fence older processes. 0 means unset.
     Incarnation
 }
@@ -76,7 +76,7 @@ impl LeaseId {
     /// The smallest id that a caller may choose. The state machine assigns the ids below it.
     pub const FIRST_CALLER_CHOSEN: Self = Self(1 << 62);
 
-    /// Returns whether a caller may choose this id. The API has no numbers above `i64::MAX`.
+    /// Returns whether the id is in the range for caller-chosen ids, which extends to `i64::MAX`.
     #[must_use]
     pub fn is_caller_chosen(self) -> bool {
         self >= Self::FIRST_CALLER_CHOSEN && i64::try_from(self.0).is_ok()
@@ -132,9 +132,9 @@ impl RequestId {
         Self::hash(&[text.as_bytes()])
     }
 
-    /// Returns a name of 16 hex digits for the element at `index` of the request. It is the same in every attempt.
+    /// Derives an instance id (16 hex digits) for the request's instance at `index`. Retries derive the same id.
     #[must_use]
-    pub fn derived_name(&self, index: usize) -> String {
+    pub fn derive_instance_id(&self, index: usize) -> String {
         let Self(hash) = Self::hash(&[&self.0, &(index as u64).to_le_bytes()]);
         hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
     }
@@ -144,9 +144,9 @@ impl RequestId {
         for part in parts {
             hasher.update(part);
         }
-        let mut start = [0; 16];
-        start.copy_from_slice(&hasher.finalize()[..16]);
-        Self(start)
+        let mut prefix = [0; 16];
+        prefix.copy_from_slice(&hasher.finalize()[..16]);
+        Self(prefix)
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn cluster_id_round_trips_through_text() {
-        let id = ClusterId::new(0xab_cdef).expect("not 0");
+        let id = ClusterId::new(0xab_cdef).unwrap();
         assert_eq!(ClusterId::parse(&id.to_string()), Some(id));
     }
 

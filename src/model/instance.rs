@@ -14,9 +14,9 @@ pub enum Status {
     /// An instance that serves traffic.
     #[default]
     Up,
-    /// An instance that finishes its current work and accepts nothing new.
+    /// An instance that finishes its current work and accepts no new requests.
     Draining,
-    /// An instance that serves nothing.
+    /// An instance that serves no traffic.
     Down,
 }
 
@@ -69,15 +69,15 @@ pub struct InstanceSpec {
     pub ports: Box<[Port]>,
     /// The instance's share of the traffic, from 0 (none) to 65535.
     pub weight: u32,
-    /// The coarse locality.
+    /// The region in which the instance runs.
     pub region: Text,
-    /// The fine locality.
+    /// The availability zone within the region.
     pub zone: Text,
     /// The version of the service, as free text.
     pub version: Text,
     /// Short labels by which instances can be selected.
     pub tags: Tags,
-    /// Additional information for readers.
+    /// Arbitrary key-value pairs.
     pub metadata: Metadata,
     /// The status that the owner reports.
     pub status: Status,
@@ -85,7 +85,7 @@ pub struct InstanceSpec {
     pub incarnation: Incarnation,
 }
 
-/// A record as the registry holds it. It is immutable: a change creates a new one.
+/// A stored instance record. Records are immutable: each change creates a new one.
 #[derive(Debug)]
 pub struct Instance {
     /// The fields that the owner set.
@@ -98,10 +98,10 @@ pub struct Instance {
     pub mod_revision: Revision,
     /// The time of creation, in Unix milliseconds of the leader's wall clock. For information only.
     pub registered_at_ms: u64,
-    /// The time of the last change, like `registered_at_ms`.
+    /// The time of the last change, on the same clock as `registered_at_ms`.
     pub updated_at_ms: u64,
-    /// The cached protobuf encoding of the put change that contains this record, shared by all readers and watchers.
-    /// `wire` fills the cache, and comparisons ignore it.
+    /// The record encoded as a `roster.v1.Change` of kind PUT, cached for all readers and watchers. The `wire` module
+    /// fills the cache, and comparisons ignore it.
     pub encoded: OnceLock<Bytes>,
 }
 
@@ -125,7 +125,7 @@ impl InstanceSpec {
         } = self;
         let KeyParts { namespace, service, id } = &**key;
         let key = [namespace.as_str(), service.as_str(), id.as_str()];
-        let texts = [address, region, zone, version];
+        let strings = [address, region, zone, version];
         let ports = ports.iter().map(|port| {
             let Port {
                 name,
@@ -133,16 +133,19 @@ impl InstanceSpec {
                 protocol,
                 address,
             } = port;
-            let texts: usize = [name, protocol, address].into_iter().map(|text| text_len(text)).sum();
-            block_len(texts + 1 + varint_len(u64::from(*number)))
+            let strings_len: usize = [name, protocol, address]
+                .into_iter()
+                .map(|text| string_field_len(text))
+                .sum();
+            delimited_field_len(strings_len + 1 + varint_len(u64::from(*number)))
         });
         let metadata = metadata
             .iter()
-            .map(|(key, value)| block_len(text_len(key) + text_len(value)));
-        block_len(key.into_iter().map(text_len).sum())
-            + texts.into_iter().map(|text| text_len(text)).sum::<usize>()
+            .map(|(key, value)| delimited_field_len(string_field_len(key) + string_field_len(value)));
+        delimited_field_len(key.into_iter().map(string_field_len).sum())
+            + strings.into_iter().map(|text| string_field_len(text)).sum::<usize>()
             + ports.sum::<usize>()
-            + tags.iter().map(|tag| block_len(tag.len())).sum::<usize>()
+            + tags.iter().map(|tag| delimited_field_len(tag.len())).sum::<usize>()
             + metadata.sum::<usize>()
             + (1 + varint_len(u64::from(*weight)))
             + 2
@@ -167,7 +170,7 @@ impl Instance {
         &self.spec.key
     }
 
-    /// Returns the id of the lease that holds the instance, if any.
+    /// Returns the id of the lease that the instance is attached to, if any.
     #[must_use]
     pub fn lease_id(&self) -> Option<LeaseId> {
         self.lease.map(|(id, _)| id)
@@ -197,12 +200,15 @@ impl PartialEq for Instance {
 impl Eq for Instance {}
 
 /// Returns the size of a string field, which is left out if it is empty.
-fn text_len(text: &str) -> usize {
-    if text.is_empty() { 0 } else { block_len(text.len()) }
+fn string_field_len(text: &str) -> usize {
+    if text.is_empty() {
+        0
+    } else {
+        delimited_field_len(text.len())
+    }
 }
 
-/// Returns the size of a length-delimited field.
-fn block_len(bytes: usize) -> usize {
+fn delimited_field_len(bytes: usize) -> usize {
     1 + varint_len(bytes as u64) + bytes
 }
 

@@ -13,7 +13,7 @@ use super::{
 pub struct LeaseTime(pub u64);
 
 impl LeaseTime {
-    /// Returns the instant that is this much later. The result saturates instead of wrapping.
+    /// Adds `duration`, saturating on overflow.
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         Self(
@@ -29,7 +29,7 @@ impl LeaseTime {
     }
 }
 
-/// The duration for which a lease lives without renewal: 1 s to 24 h, in whole milliseconds.
+/// A lease's time to live: 1 s to 24 h, in whole milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ttl(NonZeroU32);
 
@@ -39,13 +39,10 @@ pub struct Ttl(NonZeroU32);
 pub struct TtlError;
 
 impl Ttl {
-    /// The TTL of an instance's own lease if the owner doesn't choose one.
+    /// The TTL that applies if a Register request doesn't specify one.
     pub const DEFAULT: Self = Self(NonZeroU32::new(super::limits::TTL_DEFAULT_MS).unwrap());
 
     /// Creates a TTL from milliseconds.
-    ///
-    /// # Errors
-    /// Returns an error if the TTL is shorter than 1 s or longer than 24 h.
     pub fn from_ms(ms: u64) -> Result<Self, TtlError> {
         let valid = u32::try_from(ms)
             .ok()
@@ -81,7 +78,7 @@ pub enum Hold {
         /// The lease's TTL.
         ttl: Ttl,
     },
-    /// A lease that was granted before, and may hold other instances, too.
+    /// An existing lease, which several instances can share.
     Shared {
         /// The lease's id.
         lease_id: LeaseId,
@@ -90,16 +87,16 @@ pub enum Hold {
     Permanent,
 }
 
-/// A lease as readers see it.
+/// A lease as reported to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
     /// The lease's id.
     pub lease_id: LeaseId,
-    /// The duration for which the lease lives without renewal.
+    /// The lease's TTL.
     pub ttl: Ttl,
     /// The remaining lease time, or zero if the deadline has passed but the lease hasn't been removed yet.
     pub remaining: Duration,
-    /// The number of instances that the lease holds.
+    /// The number of instances attached to the lease.
     pub instances: u32,
     /// True if the lease belongs to a single instance and is removed with it.
     pub own: bool,

@@ -1,4 +1,4 @@
-//! Members of the cluster, and positions in its history.
+//! Cluster members and watch positions.
 
 use std::{fmt, sync::Arc};
 
@@ -10,9 +10,6 @@ pub struct NodeName(Arc<str>);
 
 impl NodeName {
     /// Parses a name.
-    ///
-    /// # Errors
-    /// Returns the rule that the text violates.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         ServiceName::parse(text).map(|_| Self(text.into()))
     }
@@ -47,7 +44,7 @@ pub struct Member {
     pub peer_address: String,
     /// The address for client traffic, as `host:port`.
     pub client_address: String,
-    /// True for a voter, which counts for the quorum. A learner only receives the log.
+    /// True for a voter, which counts towards the quorum. A learner only receives the log.
     pub voter: bool,
 }
 
@@ -56,6 +53,6 @@ pub struct Member {
 pub struct Position {
     /// The cluster to which the history belongs.
     pub cluster_id: ClusterId,
-    /// The last revision before the position.
+    /// The last revision that the client has seen.
     pub revision: Revision,
 }

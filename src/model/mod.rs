@@ -1,7 +1,7 @@
 //! The types that all modules share: ids, names, revisions, instances, leases and selectors.
 //!
-//! Parsing checks the rules of each field, so a value of one of these types is valid, and no other module checks a
-//! name, a range or a length again. Nothing here depends on gRPC, clocks or I/O.
+//! Values are validated when they are parsed, so other modules don't validate names, ranges or lengths again. Nothing
+//! here depends on gRPC, clocks or I/O.
 
 mod id;
 mod instance;

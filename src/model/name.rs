@@ -24,36 +24,39 @@ pub enum NameError {
     TooLong(usize),
     /// The text contains a character that isn't allowed.
     #[error("contains {0:?}; only letters, digits, '-', '.', '_' are allowed{1}")]
-    Character(char, &'static str),
+    InvalidCharacter(char, &'static str),
     /// The text starts or ends with something other than a letter or digit.
     #[error("must start and end with a letter or digit")]
-    Edge,
+    InvalidStartOrEnd,
 }
 
-fn check(text: &str, colon: bool) -> Result<(), NameError> {
+fn validate(text: &str, allow_colon: bool) -> Result<(), NameError> {
     if text.is_empty() {
         return Err(NameError::Empty);
     }
     if text.len() > NAME_MAX_BYTES {
         return Err(NameError::TooLong(text.len()));
     }
-    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_') || (colon && c == ':');
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_') || (allow_colon && c == ':');
     if let Some(c) = text.chars().find(|&c| !allowed(c)) {
-        return Err(NameError::Character(c, if colon { " (and ':' in an id)" } else { "" }));
+        return Err(NameError::InvalidCharacter(
+            c,
+            if allow_colon { " (and ':' in an id)" } else { "" },
+        ));
     }
-    let edge = |b: Option<u8>| b.is_some_and(|b| b.is_ascii_alphanumeric());
-    if edge(text.bytes().next()) && edge(text.bytes().last()) {
+    let is_alphanumeric = |b: Option<u8>| b.is_some_and(|b| b.is_ascii_alphanumeric());
+    if is_alphanumeric(text.bytes().next()) && is_alphanumeric(text.bytes().last()) {
         Ok(())
     } else {
-        Err(NameError::Edge)
+        Err(NameError::InvalidStartOrEnd)
     }
 }
 
 macro_rules! name {
-    ($(#[$doc:meta])* $name:ident($held:ty), colon: $colon:literal) => {
+    ($(#[$doc:meta])* $name:ident($inner:ty), allow_colon: $allow_colon:literal) => {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Hash)]
-        pub struct $name($held);
+        pub struct $name($inner);
 
         impl PartialOrd for $name {
             fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
@@ -63,11 +66,8 @@ macro_rules! name {
 
         impl $name {
             /// Parses a name.
-            ///
-            /// # Errors
-            /// Returns the rule that the text violates.
             pub fn parse(text: &str) -> Result<Self, NameError> {
-                check(text, $colon)?;
+                validate(text, $allow_colon)?;
                 Ok(Self(text.into()))
             }
 
@@ -101,20 +101,19 @@ macro_rules! name {
 
 name! {
     /// The name of a namespace. Services with the same name in different namespaces are unrelated.
-    Namespace(Arc<str>), colon: false
+    Namespace(Arc<str>), allow_colon: false
 }
 name! {
     /// The name of a service.
-    ServiceName(Arc<str>), colon: false
+    ServiceName(Arc<str>), allow_colon: false
 }
 name! {
     /// The name of an instance within its service.
-    InstanceId(Text), colon: true
+    InstanceId(Text), allow_colon: true
 }
 
-// The instances of a service share the memory of its name, so most comparisons needn't read the text. `Arc` does the
-// same for equality.
-macro_rules! ord_by_pointer_first {
+// Names are interned, so most comparisons can stop at pointer equality. `Arc` already has this fast path for `Eq`.
+macro_rules! impl_ord_with_ptr_eq {
     ($name:ident) => {
         impl Ord for $name {
             fn cmp(&self, other: &Self) -> Ordering {
@@ -127,8 +126,8 @@ macro_rules! ord_by_pointer_first {
     };
 }
 
-ord_by_pointer_first!(Namespace);
-ord_by_pointer_first!(ServiceName);
+impl_ord_with_ptr_eq!(Namespace);
+impl_ord_with_ptr_eq!(ServiceName);
 
 impl Ord for InstanceId {
     fn cmp(&self, other: &Self) -> Ordering {
@@ -137,8 +136,8 @@ impl Ord for InstanceId {
 }
 
 impl Default for Namespace {
-    /// Returns the namespace `default`, which applies if a caller names none. All copies share one allocation, because
-    /// most keys contain it.
+    /// Returns the namespace `default`, which applies if a request omits the namespace. All copies share one
+    /// allocation, because most keys contain it.
     fn default() -> Self {
         static DEFAULT: LazyLock<Namespace> = LazyLock::new(|| Namespace("default".into()));
         DEFAULT.clone()
@@ -161,11 +160,11 @@ mod tests {
     fn invalid_names_report_the_violated_rule() {
         assert_eq!(ServiceName::parse(""), Err(NameError::Empty));
         assert_eq!(ServiceName::parse(&"x".repeat(254)), Err(NameError::TooLong(254)));
-        assert_eq!(ServiceName::parse("-a"), Err(NameError::Edge));
-        assert_eq!(ServiceName::parse("a."), Err(NameError::Edge));
+        assert_eq!(ServiceName::parse("-a"), Err(NameError::InvalidStartOrEnd));
+        assert_eq!(ServiceName::parse("a."), Err(NameError::InvalidStartOrEnd));
         for text in ["a/b", "a b", "a:b", "ä", "a\0b", "a\nb", "ａ"] {
             assert!(
-                matches!(ServiceName::parse(text), Err(NameError::Character(..))),
+                matches!(ServiceName::parse(text), Err(NameError::InvalidCharacter(..))),
                 "{text:?}"
             );
         }

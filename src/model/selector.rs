@@ -26,9 +26,9 @@ pub enum MatchField {
     Version,
     /// The field `status`.
     Status,
-    /// The field `tag`, which has each of the instance's tags as a value.
+    /// Any of the instance's tags.
     Tag,
-    /// The field `port`, which has the name of each port as a value.
+    /// The name of any of the instance's ports.
     Port,
     /// The field `metadata.KEY`.
     Metadata(String),
@@ -68,7 +68,8 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Returns whether namespace and scope include the key. An index by service can decide this without the record.
+    /// Returns whether the key is within the selector's namespace and scope. Unlike [`Self::selects`], this doesn't
+    /// need the record.
     #[must_use]
     pub fn covers(&self, key: &InstanceKey) -> bool {
         self.namespace
@@ -86,12 +87,12 @@ impl Selector {
     pub fn selects(&self, instance: &Instance) -> bool {
         self.covers(instance.key())
             && (!self.serving || instance.is_serving())
-            && self.matches.iter().all(|m| m.holds(instance))
+            && self.matches.iter().all(|m| m.matches(instance))
     }
 }
 
 impl Match {
-    fn holds(&self, instance: &Instance) -> bool {
+    fn matches(&self, instance: &Instance) -> bool {
         match &self.op {
             MatchOp::In(values) => self.any_value(instance, |v| values.contains(v)),
             MatchOp::NotIn(values) => !self.any_value(instance, |v| values.contains(v)),
@@ -99,16 +100,16 @@ impl Match {
         }
     }
 
-    fn any_value(&self, instance: &Instance, test: impl Fn(&str) -> bool) -> bool {
+    fn any_value(&self, instance: &Instance, predicate: impl Fn(&str) -> bool) -> bool {
         let spec = &instance.spec;
         match &self.field {
-            MatchField::Zone => test(&spec.zone),
-            MatchField::Region => test(&spec.region),
-            MatchField::Version => test(&spec.version),
-            MatchField::Status => test(spec.status.name()),
-            MatchField::Tag => spec.tags.iter().any(|tag| test(tag)),
-            MatchField::Port => spec.ports.iter().any(|port| test(&port.name)),
-            MatchField::Metadata(key) => spec.metadata.get(key).is_some_and(|value| test(value)),
+            MatchField::Zone => predicate(&spec.zone),
+            MatchField::Region => predicate(&spec.region),
+            MatchField::Version => predicate(&spec.version),
+            MatchField::Status => predicate(spec.status.name()),
+            MatchField::Tag => spec.tags.iter().any(|tag| predicate(tag)),
+            MatchField::Port => spec.ports.iter().any(|port| predicate(&port.name)),
+            MatchField::Metadata(key) => spec.metadata.get(key).is_some_and(|value| predicate(value)),
         }
     }
 }
@@ -154,7 +155,7 @@ mod tests {
         }
     }
 
-    fn all() -> Selector {
+    fn select_all() -> Selector {
         Selector {
             namespace: None,
             scope: Scope::All,
@@ -163,12 +164,12 @@ mod tests {
         }
     }
 
-    fn of(values: &[&str]) -> BTreeSet<String> {
+    fn set(values: &[&str]) -> BTreeSet<String> {
         values.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn key_decides_namespace_and_scope() {
+    fn selector_filters_by_namespace_and_scope() {
         let instance = instance();
         let names = |names: &[&str]| {
             let names = names.iter().map(|name| ServiceName::parse(name).unwrap());
@@ -188,7 +189,7 @@ mod tests {
             let selector = Selector {
                 namespace: namespace.map(|name| Namespace::parse(name).unwrap()),
                 scope,
-                ..all()
+                ..select_all()
             };
             assert_eq!(selector.covers(instance.key()), covered, "{selector:?}");
             assert_eq!(selector.selects(&instance), covered, "{selector:?}");
@@ -197,7 +198,10 @@ mod tests {
 
     #[test]
     fn serving_requires_status_up_and_weight() {
-        let selector = Selector { serving: true, ..all() };
+        let selector = Selector {
+            serving: true,
+            ..select_all()
+        };
         let mut instance = instance();
         assert!(selector.selects(&instance));
         instance.spec.weight = 0;
@@ -206,7 +210,7 @@ mod tests {
         for status in [Status::Starting, Status::Draining, Status::Down] {
             instance.spec.status = status;
             assert!(!selector.selects(&instance), "{status:?}");
-            assert!(all().selects(&instance), "{status:?}");
+            assert!(select_all().selects(&instance), "{status:?}");
         }
     }
 
@@ -216,55 +220,58 @@ mod tests {
         use MatchOp::{Exists, In, NotIn};
         let team = || Metadata("team".into());
         let cases = [
-            (Zone, In(of(&["b", "a"])), true),
-            (Zone, In(of(&["b"])), false),
-            (Zone, NotIn(of(&["b"])), true),
-            (Region, In(of(&["eu"])), true),
-            (Region, NotIn(of(&["eu", "us"])), false),
+            (Zone, In(set(&["b", "a"])), true),
+            (Zone, In(set(&["b"])), false),
+            (Zone, NotIn(set(&["b"])), true),
+            (Region, In(set(&["eu"])), true),
+            (Region, NotIn(set(&["eu", "us"])), false),
             (Version, Exists, false),
-            (Version, NotIn(of(&["1"])), true),
-            (Version, In(of(&[""])), true),
-            (Status, In(of(&["UP"])), true),
-            (Status, In(of(&["DOWN", "DRAINING"])), false),
-            (Tag, In(of(&["blue"])), true),
-            (Tag, In(of(&["red", "canary"])), true),
-            (Tag, NotIn(of(&["red"])), true),
-            (Tag, NotIn(of(&["red", "blue"])), false),
+            (Version, NotIn(set(&["1"])), true),
+            (Version, In(set(&[""])), true),
+            (Status, In(set(&["UP"])), true),
+            (Status, In(set(&["DOWN", "DRAINING"])), false),
+            (Tag, In(set(&["blue"])), true),
+            (Tag, In(set(&["red", "canary"])), true),
+            (Tag, NotIn(set(&["red"])), true),
+            (Tag, NotIn(set(&["red", "blue"])), false),
             (Tag, Exists, true),
-            (Port, In(of(&["grpc"])), true),
-            (Port, NotIn(of(&["grpc"])), false),
-            (Port, In(of(&["admin"])), false),
+            (Port, In(set(&["grpc"])), true),
+            (Port, NotIn(set(&["grpc"])), false),
+            (Port, In(set(&["admin"])), false),
             (Port, Exists, true),
-            (team(), In(of(&["x"])), true),
-            (team(), NotIn(of(&["x"])), false),
+            (team(), In(set(&["x"])), true),
+            (team(), NotIn(set(&["x"])), false),
             (team(), Exists, true),
             (Metadata("empty".into()), Exists, false),
-            (Metadata("empty".into()), In(of(&[""])), true),
+            (Metadata("empty".into()), In(set(&[""])), true),
             (Metadata("none".into()), Exists, false),
-            (Metadata("none".into()), In(of(&[""])), false),
-            (Metadata("none".into()), NotIn(of(&["x"])), true),
+            (Metadata("none".into()), In(set(&[""])), false),
+            (Metadata("none".into()), NotIn(set(&["x"])), true),
         ];
         for (field, op, selected) in cases {
             let selector = Selector {
                 matches: vec![Match { field, op }],
-                ..all()
+                ..select_all()
             };
             assert_eq!(selector.selects(&instance()), selected, "{selector:?}");
         }
     }
 
     #[test]
-    fn all_matches_must_hold() {
+    fn instance_must_satisfy_all_matches() {
         let zone = Match {
             field: MatchField::Zone,
-            op: MatchOp::In(of(&["a"])),
+            op: MatchOp::In(set(&["a"])),
         };
         let tag = Match {
             field: MatchField::Tag,
-            op: MatchOp::In(of(&["red"])),
+            op: MatchOp::In(set(&["red"])),
         };
-        let both = |matches| Selector { matches, ..all() };
-        assert!(both(vec![zone.clone()]).selects(&instance()));
-        assert!(!both(vec![zone, tag]).selects(&instance()));
+        let selector = |matches| Selector {
+            matches,
+            ..select_all()
+        };
+        assert!(selector(vec![zone.clone()]).selects(&instance()));
+        assert!(!selector(vec![zone, tag]).selects(&instance()));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A read index covers only the writes that were acknowledged before the index was *requested*. A read therefore joins
 //! the next request (a *round*), never one that was sent before the read arrived. Once this node has applied the index,
-//! its own state can answer all reads of that round. The state is then at least as fresh as the time at which the
+//! its local state can serve all reads of that round. The state is then at least as fresh as the time at which the
 //! request was sent. The age of stale responses is measured from that time.
 
 use std::{
@@ -24,16 +24,16 @@ use super::{
 };
 use crate::{model::LogIndex, raft::Leadership, watch::Hub};
 
-/// The maximum number of waiting reads, of all clients together.
-const WAITING_MAX: usize = 65_536;
-/// A second round starts only for reads that a slow round has delayed.
+/// The maximum number of waiting reads, across all clients.
+const QUEUE_CAPACITY: usize = 65_536;
+/// A second concurrent read index request is only sent if the first one is slow.
 const THRESHOLDS: &[Threshold] = &[
     Threshold {
-        size: WAITING_MAX,
+        size: QUEUE_CAPACITY,
         window_ms: 1,
     },
     Threshold {
-        size: WAITING_MAX,
+        size: QUEUE_CAPACITY,
         window_ms: 5,
     },
 ];
@@ -73,25 +73,25 @@ impl BarrierHandle {
     ///
     /// # Errors
     /// `NoLeader`, `NoQuorum` or `Behind` if the deadline passes first; `Overloaded`; `ShuttingDown`.
-    pub(super) async fn pass(&self, deadline: Instant) -> Result<(), NodeError> {
+    pub(super) async fn wait(&self, deadline: Instant) -> Result<(), NodeError> {
         let (reply, response) = oneshot::channel();
         self.reads
             .send(WaitingRead { deadline, reply })
             .map_err(|failure| failure.into_error("reads", None))?;
         match tokio::time::timeout_at(deadline, response).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_dropped)) if Instant::now() < deadline => Err(NodeError::ShuttingDown),
+            Ok(Err(_)) if Instant::now() < deadline => Err(NodeError::ShuttingDown),
             _ if self.forwarder.leader_id().is_none() => Err(NodeError::NoLeader),
             _ if self.freshness.behind.load(Ordering::Relaxed) => Err(NodeError::Behind),
-            _ => Err(self.forwarder.explain(Failure::NoQuorum)),
+            _ => Err(self.forwarder.to_node_error(Failure::NoQuorum)),
         }
     }
 
     /// Returns an upper bound of the age of this node's state. Returns `None` if the node hasn't heard from a quorum
     /// since it started.
     pub(super) fn age(&self) -> Option<Duration> {
-        let sent = self.freshness.as_of.load(Ordering::Acquire);
-        (sent != 0).then(|| self.clock.now().saturating_sub(Duration::from_nanos(sent)))
+        let requested_at = self.freshness.as_of.load(Ordering::Acquire);
+        (requested_at != 0).then(|| self.clock.now().saturating_sub(Duration::from_nanos(requested_at)))
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) struct Barrier {
 
 impl Barrier {
     pub(super) fn new(forwarder: Forwarder, hub: Arc<Hub>, clock: Arc<dyn Clock>) -> (Self, BarrierHandle) {
-        let (queue, reads) = Queue::new(WAITING_MAX, THRESHOLDS);
+        let (queue, reads) = Queue::new(QUEUE_CAPACITY, THRESHOLDS);
         let handle = BarrierHandle {
             reads,
             forwarder: forwarder.clone(),
@@ -126,45 +126,45 @@ impl Barrier {
         (barrier, handle)
     }
 
-    /// Runs until `stop` is cancelled. Reads that are still waiting then fail.
+    /// Runs until `stop` is cancelled. Pending reads fail at that point.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let leadership = self.forwarder.leadership();
         drop(batch::run(&mut self, leadership, stop).await);
     }
 
-    /// Answers reads once this node has applied their read index, which was requested at `sent`.
-    fn answer_when_applied(&self, reads: Vec<WaitingRead>, sent: Duration, index: LogIndex) {
-        let latest = reads.iter().map(|read| read.deadline).max();
+    /// Completes reads once this node has applied their read index, which was requested at `requested_at`.
+    fn respond_when_applied(&self, reads: Vec<WaitingRead>, requested_at: Duration, index: LogIndex) {
+        let latest_deadline = reads.iter().map(|read| read.deadline).max();
         let freshness = self.freshness.clone();
-        let applied = move || {
+        let complete = move || {
             // Rounds may complete out of order.
-            freshness.as_of.fetch_max(nanos(sent).max(1), Ordering::AcqRel);
+            freshness.as_of.fetch_max(nanos(requested_at).max(1), Ordering::AcqRel);
             freshness.behind.store(false, Ordering::Relaxed);
-            answer(reads, &Ok(()));
+            respond(reads, &Ok(()));
         };
         if self.hub.view().applied >= index {
-            return applied();
+            return complete();
         }
         self.freshness.behind.store(true, Ordering::Relaxed);
         let (hub, deadline) = (
             self.hub.clone(),
-            latest.unwrap_or_else(|| Instant::now() + ROUND_TIMEOUT),
+            latest_deadline.unwrap_or_else(|| Instant::now() + ROUND_TIMEOUT),
         );
         tokio::spawn(tokio::time::timeout_at(deadline, async move {
             hub.wait_applied(index).await;
-            applied();
+            complete();
         }));
     }
 }
 
 impl Batcher for Barrier {
-    type Finished = (Vec<WaitingRead>, Duration, Result<LogIndex, Failure>);
+    type Output = (Vec<WaitingRead>, Duration, Result<LogIndex, Failure>);
 
     async fn receive(&mut self) {
         self.queue.receive().await;
     }
 
-    fn next(&mut self, in_flight: usize) -> Next<Self::Finished> {
+    fn next(&mut self, in_flight: usize) -> Next<Self::Output> {
         self.queue.receive_ready();
         let now = Instant::now();
         let due = self
@@ -177,19 +177,19 @@ impl Batcher for Barrier {
         self.refresh_at = now + REFRESH_INTERVAL;
         let reads = self.queue.take(usize::MAX, Call::size);
         // Read the clock before sending the request, so that the age is never underestimated.
-        let sent = self.clock.now();
+        let requested_at = self.clock.now();
         let forwarder = self.forwarder.clone();
         Next::Batch(Box::pin(async move {
             let round = forwarder.read_index(now + ROUND_TIMEOUT);
-            (reads, sent, forwarder.until_leader_changes(round).await)
+            (reads, requested_at, forwarder.until_leader_changes(round).await)
         }))
     }
 
-    fn finish(&mut self, (mut reads, sent, result): Self::Finished) {
-        self.queue.finished(reads.len());
+    fn finish(&mut self, (mut reads, requested_at, result): Self::Output) {
+        self.queue.record_completion(reads.len());
         match result {
-            Ok(index) => self.answer_when_applied(reads, sent, index),
-            Err(Failure::ShuttingDown) => answer(reads, &Err(NodeError::ShuttingDown)),
+            Ok(index) => self.respond_when_applied(reads, requested_at, index),
+            Err(Failure::ShuttingDown) => respond(reads, &Err(NodeError::ShuttingDown)),
             Err(_) => {
                 self.freshness.behind.store(false, Ordering::Relaxed);
                 self.refresh_at = self.refresh_at.min(Instant::now() + REFRESH_RETRY_DELAY);
@@ -205,8 +205,8 @@ impl Batcher for Barrier {
     }
 }
 
-fn answer(reads: Vec<WaitingRead>, result: &Result<(), NodeError>) {
+fn respond(reads: Vec<WaitingRead>, result: &Result<(), NodeError>) {
     for read in reads {
-        let _reader_left = read.reply.send(result.clone());
+        let _ = read.reply.send(result.clone());
     }
 }

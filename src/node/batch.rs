@@ -2,10 +2,11 @@
 //!
 //! Calls wait in a [`Queue`]. A batch is due when enough of them are waiting, or when the first one has waited for the
 //! batching window. The queue has one such [`Threshold`] for each number of batches in flight. While none is in flight,
-//! it expects only as many calls as there were when the last batch ended, so a single caller isn't delayed.
+//! the threshold is capped at the number of calls outstanding when the last batch completed, so a single caller isn't
+//! delayed.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
-//! give it a [`Batcher`]. ADR 11 has the reasons.
+//! implement [`Batcher`]. See ADR 11.
 
 use std::{collections::VecDeque, pin::pin, time::Duration};
 
@@ -19,24 +20,24 @@ use tokio_util::sync::CancellationToken;
 use super::error::Failure;
 use crate::raft::Leadership;
 
-/// The time after which the callers of the last batch are no longer expected to call again.
-const QUIET_AFTER: Duration = Duration::from_millis(20);
-/// The delay before the calls of a failed batch are tried again.
-const RETRY_AFTER: Duration = Duration::from_millis(20);
+/// After this much idle time, the next call starts a batch immediately.
+const IDLE_THRESHOLD: Duration = Duration::from_millis(20);
+/// The delay before the calls of a failed batch are retried.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Turns waiting calls into batches, and answers them.
+/// Groups queued calls into batches and sends their responses.
 pub(super) trait Batcher {
     /// The calls of a batch and its result.
-    type Finished;
+    type Output;
 
     /// Waits for new calls. Must be cancel-safe.
     async fn receive(&mut self);
 
     /// Starts a batch if one is due.
-    fn next(&mut self, in_flight: usize) -> Next<Self::Finished>;
+    fn next(&mut self, in_flight: usize) -> Next<Self::Output>;
 
-    /// Answers the calls of a batch, or queues them again.
-    fn finish(&mut self, batch: Self::Finished);
+    /// Responds to the calls of a completed batch, or requeues them.
+    fn finish(&mut self, batch: Self::Output);
 
     /// Handles a new leader or term.
     fn leadership_changed(&mut self, leadership: &Leadership);
@@ -46,7 +47,7 @@ pub(super) trait Batcher {
 pub(super) enum Next<T> {
     /// A batch has started.
     Batch(BoxFuture<'static, T>),
-    /// No batch is due until something happens, or until this time.
+    /// No batch is due. Poll again after the next event, or at the given time.
     Wait(Option<Instant>),
 }
 
@@ -55,12 +56,12 @@ pub(super) async fn run<B: Batcher>(
     batcher: &mut B,
     mut leadership: watch::Receiver<Leadership>,
     stop: CancellationToken,
-) -> FuturesUnordered<BoxFuture<'static, B::Finished>> {
+) -> FuturesUnordered<BoxFuture<'static, B::Output>> {
     let mut in_flight = FuturesUnordered::new();
     batcher.leadership_changed(&leadership.borrow_and_update());
     let mut stopped = pin!(stop.cancelled());
     loop {
-        let wake = match batcher.next(in_flight.len()) {
+        let wake_at = match batcher.next(in_flight.len()) {
             Next::Batch(batch) => {
                 in_flight.push(batch);
                 continue;
@@ -71,11 +72,11 @@ pub(super) async fn run<B: Batcher>(
             () = &mut stopped => return in_flight,
             changed = leadership.changed() => match changed {
                 Ok(()) => batcher.leadership_changed(&leadership.borrow_and_update()),
-                Err(_stopped) => return in_flight,
+                Err(_) => return in_flight,
             },
             () = batcher.receive() => {}
             Some(batch) = in_flight.next() => batcher.finish(batch),
-            () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+            () = tokio::time::sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
         }
     }
 }
@@ -88,7 +89,7 @@ pub(super) trait Call {
     }
 }
 
-/// The total size of calls that makes a batch due, and the maximum time that a call waits for that.
+/// A batch starts once the queued calls reach `size`, or after `window_ms` at the latest.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Threshold {
     pub(super) size: usize,
@@ -114,7 +115,7 @@ impl<C> Sender<C> {
     }
 }
 
-/// The calls that wait for a batch, with the times of their arrival.
+/// The calls that wait for a batch, with their arrival times.
 pub(super) struct Queue<C> {
     thresholds: &'static [Threshold],
     incoming: mpsc::Receiver<C>,
@@ -122,14 +123,14 @@ pub(super) struct Queue<C> {
     /// The total size of `waiting`.
     size: usize,
     /// The size of the last batch, plus the size of the calls that were waiting when it completed.
-    expected: usize,
-    last_finished: Instant,
+    expected_size: usize,
+    last_completed_at: Instant,
     paused_until: Option<Instant>,
 }
 
 impl<C: Call> Queue<C> {
-    /// Creates a queue for `capacity` calls, and as many that it hasn't received yet. `thresholds[n]` applies while `n`
-    /// batches are in flight, so the number of thresholds limits the batches.
+    /// Creates a queue for `capacity` calls, fed by a channel of the same capacity. `thresholds[n]` applies while `n`
+    /// batches are in flight, so the number of thresholds limits the batches in flight.
     pub(super) fn new(capacity: usize, thresholds: &'static [Threshold]) -> (Self, Sender<C>) {
         let (sender, incoming) = mpsc::channel(capacity);
         let queue = Self {
@@ -137,14 +138,14 @@ impl<C: Call> Queue<C> {
             incoming,
             waiting: VecDeque::new(),
             size: 0,
-            expected: 0,
-            last_finished: Instant::now(),
+            expected_size: 0,
+            last_completed_at: Instant::now(),
             paused_until: None,
         };
         (queue, Sender(sender))
     }
 
-    /// Waits for a new call. Safe to cancel.
+    /// Waits for a new call. Cancel-safe.
     pub(super) async fn receive(&mut self) {
         if self.has_space()
             && let Some(call) = self.incoming.recv().await
@@ -154,7 +155,7 @@ impl<C: Call> Queue<C> {
         std::future::pending::<()>().await;
     }
 
-    /// Adds the calls that have already arrived.
+    /// Moves calls from the channel to the queue without waiting.
     pub(super) fn receive_ready(&mut self) {
         let mut now = None;
         while self.has_space()
@@ -168,9 +169,9 @@ impl<C: Call> Queue<C> {
         self.waiting.len() < self.incoming.max_capacity()
     }
 
-    fn push(&mut self, arrived: Instant, call: C) {
+    fn push(&mut self, arrived_at: Instant, call: C) {
         self.size += call.size();
-        self.waiting.push_back((arrived, call));
+        self.waiting.push_back((arrived_at, call));
     }
 
     /// Returns the waiting calls, oldest first.
@@ -180,24 +181,25 @@ impl<C: Call> Queue<C> {
 
     /// Returns when the next batch is due. Returns `None` if no call waits, or too many batches are in flight.
     pub(super) fn due(&self, in_flight: usize) -> Option<Instant> {
-        let &(arrived, _) = self.waiting.front()?;
+        let &(arrived_at, _) = self.waiting.front()?;
         let &Threshold { size, window_ms } = self.thresholds.get(in_flight)?;
-        let (enough, since) = match in_flight {
-            0 if arrived > self.last_finished + QUIET_AFTER => (0, arrived),
+        let (target_size, window_start) = match in_flight {
+            0 if arrived_at > self.last_completed_at + IDLE_THRESHOLD => (0, arrived_at),
             // Give the last batch's callers time to call again. Otherwise, the callers would split into two groups
             // that alternate forever, halving the batch size.
-            0 => (size.min(self.expected), arrived.max(self.last_finished)),
-            _ => (size, arrived),
+            0 => (size.min(self.expected_size), arrived_at.max(self.last_completed_at)),
+            _ => (size, arrived_at),
         };
-        let due = if self.size >= enough {
-            arrived
+        let due = if self.size >= target_size {
+            arrived_at
         } else {
-            since + Duration::from_millis(window_ms)
+            window_start + Duration::from_millis(window_ms)
         };
         Some(due).max(self.paused_until)
     }
 
-    /// Removes the oldest calls, as long as their total `cost` is at most `budget`. The first one always fits.
+    /// Removes the oldest calls, as long as their total `cost` is at most `budget`. The first call is taken even if it
+    /// exceeds the budget.
     pub(super) fn take(&mut self, budget: usize, cost: impl Fn(&C) -> usize) -> Vec<C> {
         let (mut calls, mut total) = (Vec::new(), 0);
         while let Some((_, call)) = self
@@ -213,30 +215,30 @@ impl<C: Call> Queue<C> {
 
     /// Removes the calls for which `reason` returns `Some`, and returns each call with its reason.
     pub(super) fn remove<R>(&mut self, mut reason: impl FnMut(&C) -> Option<R>) -> Vec<(C, R)> {
-        // This runs often, and rarely finds anything.
-        let found = self
+        // Fast path: usually no call matches, so avoid rebuilding the queue.
+        let first_match = self
             .calls()
             .enumerate()
-            .find_map(|(at, call)| Some((at, reason(call)?)));
-        let Some((at, first)) = found else {
+            .find_map(|(index, call)| Some((index, reason(call)?)));
+        let Some((index, first)) = first_match else {
             return Vec::new();
         };
         let (mut removed, mut first) = (Vec::new(), Some(first));
-        for (arrived, call) in self.waiting.split_off(at) {
+        for (arrived_at, call) in self.waiting.split_off(index) {
             self.size -= call.size();
             match first.take().or_else(|| reason(&call)) {
                 Some(reason) => removed.push((call, reason)),
-                None => self.push(arrived, call),
+                None => self.push(arrived_at, call),
             }
         }
         removed
     }
 
     /// Records that a batch has completed. `size` is the total size of the calls that it took from this queue.
-    pub(super) fn finished(&mut self, size: usize) {
+    pub(super) fn record_completion(&mut self, size: usize) {
         if size > 0 {
-            self.expected = size + self.size;
-            self.last_finished = Instant::now();
+            self.expected_size = size + self.size;
+            self.last_completed_at = Instant::now();
         }
     }
 
@@ -247,7 +249,7 @@ impl<C: Call> Queue<C> {
             self.size += call.size();
             self.waiting.push_front((now, call));
         }
-        self.paused_until = Some(now + RETRY_AFTER);
+        self.paused_until = Some(now + RETRY_DELAY);
     }
 
     /// Cancels the backoff after a failed batch.
@@ -279,7 +281,7 @@ mod tests {
         /// Returns a queue whose last batch has just completed.
         fn after_batch_of(size: usize) -> Self {
             let (mut queue, sender) = Queue::new(10, THRESHOLDS);
-            queue.finished(size);
+            queue.record_completion(size);
             Self(queue, sender)
         }
 
@@ -294,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lone_caller_does_not_wait() {
+    async fn single_caller_does_not_wait() {
         let mut queue = Harness::after_batch_of(1);
         assert_eq!(queue.wait_ms(0), None);
         queue.send(0..1);
@@ -304,7 +306,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn first_call_after_quiet_period_does_not_wait() {
         let mut queue = Harness::after_batch_of(5);
-        advance(2 * QUIET_AFTER).await;
+        advance(2 * IDLE_THRESHOLD).await;
         queue.send(0..1);
         assert_eq!(queue.wait_ms(0), Some(0));
     }
@@ -314,7 +316,7 @@ mod tests {
         let mut queue = Harness::after_batch_of(0);
         queue.send(0..2);
         advance(Duration::from_millis(3)).await;
-        queue.0.finished(2);
+        queue.0.record_completion(2);
         queue.send(2..3);
         assert_eq!(queue.wait_ms(0), Some(2));
         queue.send(3..4);
@@ -343,10 +345,10 @@ mod tests {
         let batch = queue.0.take(2, |_| 1);
         assert_eq!(batch, [0, 1]);
         queue.0.retry(batch);
-        assert_eq!(queue.wait_ms(0), Some(RETRY_AFTER.as_millis()));
+        assert_eq!(queue.wait_ms(0), Some(RETRY_DELAY.as_millis()));
         queue.0.resume();
         assert_eq!(queue.wait_ms(0), Some(0));
-        assert_eq!(queue.0.take(2, |_| 9), [0], "one call always fits");
+        assert_eq!(queue.0.take(2, |_| 9), [0], "the first call may exceed the budget");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The clocks that lease time, ages and forwarded deadlines are based on. Local timeouts use tokio's clock.
+/// The time source for lease time, staleness bounds and forwarded deadlines. Local timeouts use tokio's clock.
 pub trait Clock: Send + Sync + 'static {
     /// Returns the monotonic time since some fixed instant. It includes the time during which the machine was
     /// suspended.
@@ -25,7 +25,7 @@ impl Clock for MachineClock {
 
     fn wall_ms(&self) -> u64 {
         // A wall clock before 1970 is wrong, but it must not stop a registry that doesn't depend on it.
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }
 }

@@ -1,4 +1,4 @@
-//! The errors of a node's calls.
+//! The errors that [`Node`](super::Node) returns.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use crate::{
     registry::Rejection,
 };
 
-/// The error of a call to a node. Each variant is one row of the API's error table. Callers learn from the variant,
-/// never from the text, whether a write may have taken effect.
+/// An error from a call to a node. Each variant is one row of the API's error table. The variant determines whether a
+/// write may have taken effect.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum NodeError {
     /// The state machine rejected the command. Nothing changed.
@@ -23,8 +23,8 @@ pub enum NodeError {
     /// No leader is known. Nothing was proposed.
     #[error("no leader is known; an election may be in progress")]
     NoLeader,
-    /// The leader doesn't hear from a quorum, or doesn't respond. Nothing was proposed.
-    #[error("no quorum of the cluster responds")]
+    /// The leader is unreachable or has lost its quorum. Nothing was proposed.
+    #[error("cannot reach a quorum")]
     NoQuorum {
         /// The leader that this node still follows.
         leader: Option<NodeName>,
@@ -42,12 +42,12 @@ pub enum NodeError {
     /// An earlier attempt of the write took effect, but its outcome is no longer remembered.
     #[error("an earlier attempt of this write was applied, but its outcome is no longer remembered")]
     OutcomeForgotten,
-    /// The quorum was lost after the write had been proposed, and didn't return before the deadline. The write may
+    /// The quorum was lost after the write had been proposed, and wasn't restored before the deadline. The write may
     /// still take effect.
     #[error("the quorum was lost during the write, which may still be applied")]
     QuorumLost,
-    /// The node's own state is older than the caller accepts, and the node couldn't update it in time.
-    #[error("this node's state is {}, but the request accepts at most {max_age:?}", describe(*age))]
+    /// The node's local state is older than the caller accepts, and the node couldn't update it in time.
+    #[error("this node's state is {}, but the request accepts at most {max_age:?}", describe_age(*age))]
     TooStale {
         /// An upper bound of the state's age. `None` if the node hasn't heard from a quorum since it started.
         age: Option<Duration>,
@@ -64,14 +64,14 @@ pub enum NodeError {
         what: &'static str,
     },
     /// The cluster hasn't reached the requested revision yet.
-    #[error("revision {asked} is in the future: the registry is at revision {present}")]
+    #[error("revision {requested} is in the future: the registry is at revision {current}")]
     RevisionInFuture {
         /// The requested revision.
-        asked: Revision,
+        requested: Revision,
         /// The registry's current revision.
-        present: Revision,
+        current: Revision,
     },
-    /// The state that a page token names is no longer pinned.
+    /// The state that a page token refers to is no longer pinned.
     #[error("the page token has expired; restart the list without one")]
     PageExpired,
     /// The node has reached its limit of watches.
@@ -85,14 +85,14 @@ pub enum NodeError {
     DiskFull,
 }
 
-fn describe(age: Option<Duration>) -> String {
+fn describe_age(age: Option<Duration>) -> String {
     age.map_or_else(|| "of unknown age".to_owned(), |age| format!("up to {age:?} old"))
 }
 
 /// The reason why one attempt of a call to the leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// Not applied: this node doesn't lead, or not in the requested term.
+    /// Not applied: this node isn't the leader of the requested term.
     NotLeader,
     /// Not applied: there was no quorum before the deadline.
     NoQuorum,
@@ -107,12 +107,12 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// Returns the caller's error. `calls` names the kind of call, and `leader` is the one that this node follows.
-    pub(super) fn into_error(self, calls: &'static str, leader: Option<NodeName>) -> NodeError {
+    /// Converts the failure to a client error. `call_kind` appears in the message, for example "writes".
+    pub(super) fn into_error(self, call_kind: &'static str, leader: Option<NodeName>) -> NodeError {
         match self {
             Self::NotLeader if leader.is_none() => NodeError::NoLeader,
             Self::NotLeader | Self::NoQuorum => NodeError::NoQuorum { leader },
-            Self::Overloaded => NodeError::Overloaded { what: calls },
+            Self::Overloaded => NodeError::Overloaded { what: call_kind },
             Self::ShuttingDown => NodeError::ShuttingDown,
             Self::DiskFull => NodeError::DiskFull,
             Self::Unknown => NodeError::LeaderChanged,

@@ -1,6 +1,6 @@
-//! Raises the cluster's format once all members support a newer one (see [`FORMAT`](crate::wire::FORMAT)).
+//! Upgrades the cluster's data format once all members support a newer one (see [`FORMAT`](crate::wire::FORMAT)).
 //!
-//! The leader polls all members, learners included, until its own newest format is in use. It raises the format once
+//! The leader polls all members, learners included, until its own newest format is in use. It upgrades the format once
 //! all members have supported a newer one for the configured delay. Until then, any member can be downgraded.
 
 use std::{sync::Arc, time::Duration};
@@ -21,12 +21,11 @@ use crate::{
 
 /// The time for which all members must support a newer format before it is used.
 pub const FORMAT_DELAY: Duration = Duration::from_secs(60);
-/// The number of times that the members are asked during this delay.
+/// The number of times that the members are polled per [`FORMAT_DELAY`].
 const CHECKS_PER_DELAY: u32 = 12;
-/// The time limit for the proposal.
-const PROPOSE_MAX: Duration = Duration::from_secs(1);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Raises the format while this node leads.
+/// Upgrades the data format while this node is the leader.
 pub(super) struct FormatUpgrade {
     pub(super) node_id: NodeId,
     pub(super) raft: Raft,
@@ -38,42 +37,42 @@ pub(super) struct FormatUpgrade {
 }
 
 /// The newest format that all members support, and the time at which that was first observed.
-type Supported = Option<(u32, Instant)>;
+type UpgradeCandidate = Option<(u32, Instant)>;
 
 impl FormatUpgrade {
     /// Runs until `stop` is cancelled or this binary's newest format is in use.
     pub(super) async fn run(self, stop: CancellationToken) {
-        let mut supported = None;
-        while self.in_use() < self.raft.newest_format() {
+        let mut candidate = None;
+        while self.active_format() < self.raft.newest_format() {
             let check = async {
                 tokio::time::sleep(self.delay / CHECKS_PER_DELAY).await;
-                self.check(supported).await
+                self.check(candidate).await
             };
             match stop.run_until_cancelled(check).await {
-                Some(checked) => supported = checked,
+                Some(next) => candidate = next,
                 None => return,
             }
         }
     }
 
-    fn in_use(&self) -> u32 {
+    fn active_format(&self) -> u32 {
         self.hub.view().state.format().number
     }
 
-    /// Asks all members, and raises the format if they have supported a newer one long enough.
-    async fn check(&self, supported: Supported) -> Supported {
+    /// Polls all members, and upgrades the format if they have supported a newer one long enough.
+    async fn check(&self, candidate: UpgradeCandidate) -> UpgradeCandidate {
         let term = self.raft.leadership().borrow().lead?.term;
         let members = self.raft.members();
-        let formats = join_all(members.iter().map(|member| self.supported_by(member))).await;
+        let formats = join_all(members.iter().map(|member| self.newest_format_of(member))).await;
         let newest = formats.into_iter().min()?;
         let newest = match self.hub.view().state.settings().format_max {
             0 => newest,
             max => newest.min(max),
         };
-        if newest <= self.in_use() {
+        if newest <= self.active_format() {
             return None;
         }
-        let (format, since) = match supported {
+        let (format, since) = match candidate {
             Some((format, since)) => (format.min(newest), since),
             None => (newest, Instant::now()),
         };
@@ -85,7 +84,7 @@ impl FormatUpgrade {
     }
 
     /// Returns the newest format that a member supports, or 0 if it doesn't respond.
-    async fn supported_by(&self, member: &Member) -> u32 {
+    async fn newest_format_of(&self, member: &Member) -> u32 {
         if member.node_id == self.node_id {
             return self.raft.newest_format();
         }
@@ -98,18 +97,18 @@ impl FormatUpgrade {
     async fn propose(&self, number: u32, term: Term) {
         let version = env!("CARGO_PKG_VERSION").to_owned();
         let write = Write::set_format(Format { number, version });
-        let propose_by = self.clock.now() + PROPOSE_MAX;
+        let propose_by = self.clock.now() + PROPOSE_TIMEOUT;
         match self.proposer.write(write, Some(term), propose_by).await {
-            Ok((_, CommandReply { result: Ok(_), .. })) => tracing::info!(format = number, "raised the format"),
-            // The setting format_max has changed meanwhile.
+            Ok((_, CommandReply { result: Ok(_), .. })) => tracing::info!(format = number, "format upgraded"),
+            // The `format_max` setting was lowered concurrently.
             Ok((
                 _,
                 CommandReply {
                     result: Err(rejection), ..
                 },
-            )) => tracing::info!(%rejection, "did not raise the format"),
+            )) => tracing::info!(%rejection, "format upgrade rejected"),
             // The next check tries again, here or on the next leader.
-            Err(failure) => tracing::warn!(?failure, "could not raise the format"),
+            Err(failure) => tracing::warn!(?failure, "format upgrade failed"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Serves the calls that other nodes forward to this one because they believe that it leads.
+//! Serves the calls that followers forward to the leader.
 
 use std::{fmt::Display, time::Duration};
 
@@ -20,14 +20,14 @@ use crate::{
 };
 
 impl Node {
-    /// Serves a request that another node forwarded, if this node leads the term that the other node named. It never
-    /// forwards the request again. Any node serves a ConfirmLeader.
+    /// Serves a forwarded request, and never forwards it again. Except for `ConfirmLeader`, it fails unless this node
+    /// is the leader of the request's term.
     pub async fn forwarded(&self, from: NodeId, request: ForwardRequest) -> ForwardResponse {
         let ForwardRequest { seq, term, request } = request;
         let response = match request {
             Some(request) => {
                 let span = tracing::debug_span!("forwarded", %from, term, seq);
-                self.forwarded_request(from, Term(term), request).instrument(span).await
+                self.handle_forwarded(from, Term(term), request).instrument(span).await
             }
             None => Err(Failure::NotLeader),
         };
@@ -39,31 +39,30 @@ impl Node {
         }
     }
 
-    async fn forwarded_request(&self, from: NodeId, term: Term, request: Request) -> Result<Response, Failure> {
-        let leads = self.0.forwarder.term() == term && self.0.forwarder.leader_id() == Some(self.0.node_id);
+    async fn handle_forwarded(&self, from: NodeId, term: Term, request: Request) -> Result<Response, Failure> {
+        let is_leader = self.0.forwarder.term() == term && self.0.forwarder.leader_id() == Some(self.0.node_id);
         match request {
             Request::ConfirmLeader(_) => match self.0.raft.confirm_leader(term, from) {
                 Some(last) => Ok(Response::ConfirmedThrough(last.0)),
                 None => Err(Failure::NotLeader),
             },
-            _ if !leads => Err(Failure::NotLeader),
+            _ if !is_leader => Err(Failure::NotLeader),
             Request::Command(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
-                let write = Write::decode(forwarded.command).map_err(|error| undecodable(from, &error))?;
-                let written = self.0.proposer.write(write, Some(term), propose_by);
-                let (index, answer) = written.await?;
-                Ok(Response::Command(reply::reply_to_proto(index, &answer)))
+                let write = Write::decode(forwarded.command).map_err(|error| decode_failure(from, &error))?;
+                let (index, command_reply) = self.0.proposer.write(write, Some(term), propose_by).await?;
+                Ok(Response::Command(reply::reply_to_proto(index, &command_reply)))
             }
             Request::Renewals(forwarded) => {
                 let propose_by = self.propose_by(forwarded.propose_by_ns);
                 let ids = deltas::ids_from_deltas(&forwarded.lease_id_deltas);
-                let ids = ids.map_err(|error| undecodable(from, &error))?;
+                let ids = ids.map_err(|error| decode_failure(from, &error))?;
                 let (renewals, revision) = self.0.proposer.renew(ids, Some(term), propose_by).await?;
                 Ok(Response::Renewals(reply::renewals_to_proto(&renewals, revision)))
             }
-            Request::ReadIndex(question) => {
+            Request::ReadIndex(request) => {
                 let index = async {
-                    match question.confirmed_through {
+                    match request.confirmed_through {
                         Some(last) => self.0.raft.read_index_for(from, term, LogIndex(last)).await,
                         None => self.0.raft.read_index().await,
                     }
@@ -85,7 +84,7 @@ impl Node {
 
 /// Logs a forwarded call that can't be decoded, which only a bug on one of the two nodes can cause. `Overloaded`
 /// tells the other node that nothing was applied, and keeps it from trying again.
-fn undecodable(from: NodeId, error: &impl Display) -> Failure {
+fn decode_failure(from: NodeId, error: &impl Display) -> Failure {
     tracing::error!(node = %from, %error, "cannot decode forwarded call");
     Failure::Overloaded
 }

@@ -1,7 +1,7 @@
-//! Sends calls to the leader, whichever node that is.
+//! Sends calls to the current leader.
 //!
-//! If this node leads, a call goes to its own proposer. Otherwise, it is forwarded to the leader over the forward
-//! stream. A call is retried only if it certainly wasn't applied, and only for a limited time.
+//! If this node is the leader, a call goes to the local proposer. Otherwise, it is forwarded to the leader over the
+//! forward stream. A call is retried only if it certainly wasn't applied, and only for a limited time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,21 +32,19 @@ use crate::{
 
 /// The maximum time that a call waits for a leader and a quorum. It is longer than an election, and shorter than the
 /// deadlines of most callers, so that they can still try another node.
-pub(super) const UNAVAILABLE_AFTER: Duration = Duration::from_millis(2_500);
-/// The maximum duration of a call that needs a quorum, whatever its deadline.
+pub(super) const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The maximum duration of a call that needs a quorum, regardless of its deadline.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a retry. A leadership change cuts it short.
-const RETRY_EVERY: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The time without a quorum acknowledgement after which a leader counts as having lost its quorum.
-const QUORUM_LOST_AFTER: Duration = Duration::from_secs(1);
+const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time to wait for the response to a forwarded call after its proposal deadline.
 const FORWARD_GRACE: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Proposes a request, and returns the registry's revision and the outcome once the request is applied.
-    ///
-    /// # Errors
-    /// Any [`NodeError`] of a write. Each variant says whether the write may have taken effect.
+    /// Proposes a request, and returns the registry's revision and the outcome once the request is applied. On failure,
+    /// the [`NodeError`] variant says whether the write may have taken effect.
     pub async fn write(&self, write: Write, deadline: Instant) -> Result<(Revision, Outcome), NodeError> {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
@@ -60,7 +58,7 @@ impl Node {
     }
 }
 
-/// Sends calls that only the leader can serve to the leader.
+/// Sends writes, renewals and read index requests to the leader.
 #[derive(Clone)]
 pub(super) struct Forwarder {
     node_id: NodeId,
@@ -137,65 +135,65 @@ impl Forwarder {
         let before = identity(&leadership.borrow());
         tokio::select! {
             result = call => result,
-            Ok(_) = leadership.wait_for(|now| now.leader.is_some() && identity(now) != before) => Err(Failure::Unknown),
+            Ok(_) = leadership.wait_for(|new| new.leader.is_some() && identity(new) != before) => Err(Failure::Unknown),
         }
     }
 
-    /// Waits until the leadership changes, but at most for a short time and not beyond `until`.
-    async fn wait_for_change(&self, until: Instant) {
+    /// Waits for a leadership change, for at most [`RETRY_DELAY`] and not beyond `deadline`.
+    async fn wait_for_change(&self, deadline: Instant) {
         let mut leadership = self.leadership.clone();
         leadership.mark_unchanged();
-        let soon = until.min(Instant::now() + RETRY_EVERY);
-        // A closed channel means that Raft has stopped. Wait all the same, so that callers don't retry without a pause.
-        let _elapsed = tokio::time::timeout_at(soon, async {
+        let retry_at = deadline.min(Instant::now() + RETRY_DELAY);
+        // A closed channel means that Raft has stopped. Sleep anyway, so that callers don't busy-loop.
+        let _ = tokio::time::timeout_at(retry_at, async {
             if leadership.changed().await.is_err() {
-                tokio::time::sleep_until(soon).await;
+                tokio::time::sleep_until(retry_at).await;
             }
         })
         .await;
     }
 
-    /// Proposes a request, and returns the reply once the request is applied. `deadline` is the caller's.
+    /// Proposes a request, and returns the reply once the request is applied.
     async fn write(&self, write: Write, deadline: Instant) -> Result<(LogIndex, CommandReply), NodeError> {
         let start = Instant::now();
         let deadline = deadline.min(start + CALL_TIMEOUT);
-        let give_up = deadline.min(start + UNAVAILABLE_AFTER);
-        let propose_by = self.on_clock(give_up);
+        let retry_deadline = deadline.min(start + QUORUM_WAIT_TIMEOUT);
+        let propose_by = self.to_clock_time(retry_deadline);
         let encoded = write.encoded.clone();
         let mut write = Some(write);
         loop {
             let attempt = self.write_once(&mut write, &encoded, propose_by);
             let attempt = tokio::time::timeout_at(deadline, attempt).await;
             let failure = match attempt {
-                Ok(Ok(written)) => return Ok(written),
+                Ok(Ok(result)) => return Ok(result),
                 Ok(Err(failure)) => failure,
                 Err(_elapsed) => return Err(self.no_response_error()),
             };
             match failure {
-                Failure::NotLeader | Failure::NoQuorum if Instant::now() < give_up => {
-                    self.wait_for_change(give_up).await;
+                Failure::NotLeader | Failure::NoQuorum if Instant::now() < retry_deadline => {
+                    self.wait_for_change(retry_deadline).await;
                 }
-                failure => return Err(self.explain(failure)),
+                failure => return Err(self.to_node_error(failure)),
             }
         }
     }
 
     /// Converts a deadline to this node's [`Clock`], which includes suspended time.
-    fn on_clock(&self, deadline: Instant) -> Duration {
+    fn to_clock_time(&self, deadline: Instant) -> Duration {
         self.clock.now() + deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Returns the error of a write that was sent but not answered in time, as far as this node can tell the reason.
+    /// Returns the error for a write that timed out after it was sent.
     fn no_response_error(&self) -> NodeError {
-        let quorum_answers = match self.leader() {
+        let has_quorum = match self.leader() {
             Leader::Local => self
                 .raft
                 .last_quorum_ack()
-                .is_some_and(|ack| ack.elapsed() <= QUORUM_LOST_AFTER),
+                .is_some_and(|ack| ack.elapsed() <= QUORUM_LOSS_TIMEOUT),
             Leader::Remote(..) => true,
             Leader::Unknown => false,
         };
-        if quorum_answers {
+        if has_quorum {
             NodeError::OutcomeUnknown
         } else {
             NodeError::QuorumLost
@@ -223,8 +221,8 @@ impl Forwarder {
                         propose_by_ns,
                     })
                 };
-                match self.forward_by(leader, term, propose_by, request).await? {
-                    Response::Command(answer) => reply::reply_from_proto(answer).map_err(|_| Failure::Unknown),
+                match self.forward_with_deadline(leader, term, propose_by, request).await? {
+                    Response::Command(response) => reply::reply_from_proto(response).map_err(|_| Failure::Unknown),
                     Response::Failure(failure) => Err(failure_from_proto(&failure)),
                     Response::Renewals(_) | Response::ReadIndex(_) | Response::ConfirmedThrough(_) => {
                         Err(Failure::Unknown)
@@ -238,7 +236,7 @@ impl Forwarder {
     /// Sends renewals to the leader once. `ids` must be in ascending order. After a failure, the caller may try again,
     /// because renewing twice does no harm.
     pub(super) async fn renew(&self, ids: Vec<LeaseId>, deadline: Instant) -> Result<RenewalResults, Failure> {
-        let propose_by = self.on_clock(deadline);
+        let propose_by = self.to_clock_time(deadline);
         match self.leader() {
             Leader::Local => self.proposer.renew(ids, None, propose_by).await,
             Leader::Remote(leader, term) => {
@@ -248,8 +246,8 @@ impl Forwarder {
                         propose_by_ns,
                     })
                 };
-                match self.forward_by(leader, term, propose_by, request).await? {
-                    Response::Renewals(answer) => reply::renewals_from_proto(&answer).map_err(|_| Failure::Unknown),
+                match self.forward_with_deadline(leader, term, propose_by, request).await? {
+                    Response::Renewals(response) => reply::renewals_from_proto(&response).map_err(|_| Failure::Unknown),
                     Response::Failure(failure) => Err(failure_from_proto(&failure)),
                     Response::Command(_) | Response::ReadIndex(_) | Response::ConfirmedThrough(_) => {
                         Err(Failure::Unknown)
@@ -262,41 +260,41 @@ impl Forwarder {
 
     /// Forwards a request that must not be proposed after a deadline. `request` receives the deadline on the leader's
     /// clock, in nanoseconds.
-    async fn forward_by(
+    async fn forward_with_deadline(
         &self,
         leader: NodeId,
         term: Term,
         propose_by: Duration,
         request: impl FnOnce(u64) -> Request,
     ) -> Result<Response, Failure> {
-        let left = || propose_by.saturating_sub(self.clock.now());
-        let on_leaders_clock = match self.leader_clock.convert(leader, term, propose_by) {
+        let remaining = || propose_by.saturating_sub(self.clock.now());
+        let leader_deadline = match self.leader_clock.convert(leader, term, propose_by) {
             Some(propose_by) => propose_by,
             None => {
-                // Every response of the leader contains its clock reading, whether it contains a read index or not.
-                let _index = self.read_index(Instant::now() + left()).await;
+                // Request a read index only to sample the leader's clock. Even an error response contains it.
+                let _ = self.read_index(Instant::now() + remaining()).await;
                 let converted = self.leader_clock.convert(leader, term, propose_by);
                 converted.ok_or(Failure::NotLeader)?
             }
         };
-        self.forward(leader, term, request(nanos(on_leaders_clock)), left())
+        self.forward(leader, term, request(nanos(leader_deadline)), remaining())
             .await
     }
 
     /// Requests a read index from the leader. It covers every write that was acknowledged before the call.
     pub(super) async fn read_index(&self, deadline: Instant) -> Result<LogIndex, Failure> {
-        let left = deadline.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         match self.leader() {
-            Leader::Local => match tokio::time::timeout(left, self.raft.read_index()).await {
+            Leader::Local => match tokio::time::timeout(remaining, self.raft.read_index()).await {
                 Ok(Ok(index)) => Ok(index),
                 Ok(Err(error)) => Err(error.into()),
                 Err(_elapsed) => Err(Failure::NoQuorum),
             },
             Leader::Remote(leader, term) => {
-                // The reads have already arrived, so this node may confirm the leader for them.
+                // Piggyback this node's confirmation of the leader. It is valid because it is newer than the reads.
                 let confirmed_through = self.raft.confirm_leader(term, leader).map(|last| last.0);
-                let question = Request::ReadIndex(ReadIndexRequest { confirmed_through });
-                match self.forward(leader, term, question, left).await {
+                let request = Request::ReadIndex(ReadIndexRequest { confirmed_through });
+                match self.forward(leader, term, request, remaining).await {
                     Ok(Response::ReadIndex(index)) => Ok(LogIndex(index)),
                     Ok(Response::Failure(failure)) => Err(failure_from_proto(&failure)),
                     // A read has no effect, so it can be retried after any failure.
@@ -307,8 +305,18 @@ impl Forwarder {
         }
     }
 
-    async fn forward(&self, leader: NodeId, term: Term, request: Request, left: Duration) -> Result<Response, Failure> {
-        match self.peers.forward(leader, term, request, left + FORWARD_GRACE).await {
+    async fn forward(
+        &self,
+        leader: NodeId,
+        term: Term,
+        request: Request,
+        remaining: Duration,
+    ) -> Result<Response, Failure> {
+        match self
+            .peers
+            .forward(leader, term, request, remaining + FORWARD_GRACE)
+            .await
+        {
             Ok(Forwarded { response, clock }) => {
                 self.leader_clock.observe(leader, term, clock, self.clock.now());
                 Ok(response)
@@ -319,8 +327,8 @@ impl Forwarder {
         }
     }
 
-    /// Returns the caller's error for a failure that isn't retried.
-    pub(super) fn explain(&self, failure: Failure) -> NodeError {
+    /// Converts a final failure to a client error.
+    pub(super) fn to_node_error(&self, failure: Failure) -> NodeError {
         failure.into_error("writes", self.leader_member().map(|leader| leader.name.clone()))
     }
 }
@@ -341,7 +349,6 @@ fn failure_from_proto(failure: &ForwardFailure) -> Failure {
     }
 }
 
-/// Converts a failure for the node that forwarded the call.
 pub(super) fn failure_to_proto(failure: Failure) -> ForwardFailure {
     let kind = match failure {
         Failure::NotLeader => Kind::NotLeader,

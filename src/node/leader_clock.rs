@@ -12,11 +12,11 @@ use crate::model::{NodeId, Term};
 
 /// The last reading of the leader's clock.
 #[derive(Debug, Default)]
-pub(super) struct LeaderClock(Mutex<Option<Reading>>);
+pub(super) struct LeaderClock(Mutex<Option<ClockSample>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Reading {
-    /// A leader that restarts, perhaps with another clock, never leads the same term again.
+struct ClockSample {
+    /// Ties the sample to one process: a restart may reset the leader's clock, but also requires a new term.
     term: Term,
     leader: NodeId,
     leader_clock: Duration,
@@ -24,11 +24,11 @@ struct Reading {
 }
 
 impl LeaderClock {
-    /// Notes the reading in a response that has just arrived. `now` is this node's clock.
+    /// Records the leader's clock from a response that has just arrived. `now` is the local time.
     pub(super) fn observe(&self, leader: NodeId, term: Term, leader_clock: Duration, now: Duration) {
         let mut last = self.0.lock();
         if last.is_none_or(|last| last.term <= term) {
-            *last = Some(Reading {
+            *last = Some(ClockSample {
                 term,
                 leader,
                 leader_clock,
@@ -37,7 +37,7 @@ impl LeaderClock {
         }
     }
 
-    /// Converts a deadline on this node's clock. Returns `None` before the first response of this leader.
+    /// Converts a local deadline to the leader's clock. Returns `None` before the first response from this leader.
     pub(super) fn convert(&self, leader: NodeId, term: Term, deadline: Duration) -> Option<Duration> {
         let last = *self.0.lock();
         let last = last.filter(|last| (last.leader, last.term) == (leader, term))?;

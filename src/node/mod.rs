@@ -7,8 +7,8 @@
 //! The error of a failed write tells whether the write may have taken effect. A linearizable read reflects every write
 //! that was acknowledged before it. No call waits longer than its caller's deadline.
 //!
-//! This module decodes no requests, and speaks neither gRPC nor openraft. The rules of the registry belong to the state
-//! machine.
+//! This module decodes no requests, and depends on neither gRPC nor openraft. The rules of the registry belong to the
+//! state machine.
 
 mod barrier;
 mod batch;
@@ -31,7 +31,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use self::{
     barrier::{Barrier, BarrierHandle},
     format::FormatUpgrade,
-    forwarder::{Forwarder, UNAVAILABLE_AFTER},
+    forwarder::{Forwarder, QUORUM_WAIT_TIMEOUT},
     proposer::{Proposer, ProposerHandle},
     renewals::{RenewalMerger, RenewalMergerHandle},
 };
@@ -57,7 +57,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// granted it, perhaps with the shortest TTL.
 const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum time that a shutdown waits for a leadership transfer, and then for calls in flight.
-const DRAIN_MAX: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The components and settings of a node.
 pub struct NodeParts {
@@ -73,15 +73,15 @@ pub struct NodeParts {
     pub hub: Arc<Hub>,
     /// The connections to the other nodes.
     pub peers: Arc<Peers>,
-    /// The clocks.
+    /// The time source.
     pub clock: Arc<dyn Clock>,
-    /// The maximum age of the last quorum acknowledgement at which the leader still proposes: the election timeout.
+    /// The leader stops proposing if it hasn't heard from a quorum for this long. Set it to the election timeout.
     pub quorum_timeout: Duration,
     /// The time for which all members must support a newer format before it is used; see [`FORMAT_DELAY`].
     pub format_delay: Duration,
 }
 
-/// A running node. Clones share it.
+/// A handle to a running node; cheap to clone.
 #[derive(Clone)]
 pub struct Node(Arc<Inner>);
 
@@ -98,7 +98,7 @@ struct Inner {
     renewals: RenewalMergerHandle,
     barrier: BarrierHandle,
     pins: Arc<Pins>,
-    started: Duration,
+    started_at: Duration,
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -157,7 +157,7 @@ impl Node {
         tasks.spawn(renewals_task.run(stop.clone()));
         tasks.spawn(barrier_task.run(stop.clone()));
         tasks.spawn(format_upgrade.run(stop.clone()));
-        let (pins, started) = (Arc::new(Pins::default()), clock.now());
+        let (pins, started_at) = (Arc::new(Pins::default()), clock.now());
         tasks.spawn(stop.clone().run_until_cancelled_owned({
             let (pins, hub) = (pins.clone(), hub.clone());
             async move { pins.evict_periodically(|| hub.view().state.revision()).await }
@@ -175,7 +175,7 @@ impl Node {
             renewals,
             barrier,
             pins,
-            started,
+            started_at,
             stop,
             tasks,
         }))
@@ -184,13 +184,10 @@ impl Node {
     /// Renews leases. Returns the revision at which they were renewed, and the results in the order of `ids`. They are
     /// reported as unconfirmed if the leader doesn't confirm them within 2 s, or within a quarter of the shortest TTL
     /// among them.
-    ///
-    /// # Errors
-    /// `Overloaded`, `ShuttingDown`.
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Vec<Renewed>), NodeError> {
-        let until = Instant::now() + self.renewal_timeout(&ids);
+        let deadline = Instant::now() + self.renewal_timeout(&ids);
         let count = ids.len();
-        Ok(match self.0.renewals.renew(ids, until).await? {
+        Ok(match self.0.renewals.renew(ids, deadline).await? {
             Some((results, revision)) => (revision, results.into_iter().map(Renewed::Known).collect()),
             None => (self.revision(), vec![Renewed::Unconfirmed; count]),
         })
@@ -211,23 +208,20 @@ impl Node {
     }
 
     /// Returns a point-in-time view of the registry that is as fresh as `options` require.
-    ///
-    /// # Errors
-    /// `NoLeader`, `NoQuorum`, `Behind`, `TooStale`, `RevisionInFuture`, `Overloaded`, `ShuttingDown`.
     pub async fn read(&self, options: ReadOptions, deadline: Instant) -> Result<Read, NodeError> {
-        let give_up = give_up(deadline);
+        let deadline = quorum_deadline(deadline);
         let min_revision = options.min_revision.unwrap_or_default();
         let Consistency::Stale { max_age } = options.consistency else {
-            self.0.barrier.pass(give_up).await?;
+            self.0.barrier.wait(deadline).await?;
             let state = self.state();
-            check_present(min_revision, &state)?;
+            check_revision_reached(min_revision, &state)?;
             return Ok(Read {
                 state,
                 stale: false,
                 age: None,
             });
         };
-        self.refresh_if_needed(min_revision, max_age, give_up).await?;
+        self.refresh_if_needed(min_revision, max_age, deadline).await?;
         // Read the age before the state: entries that are applied in between can only make the age too large.
         let age = self.0.barrier.age();
         Ok(Read {
@@ -237,34 +231,31 @@ impl Node {
         })
     }
 
-    /// Passes the read barrier if this node's state doesn't satisfy a stale read yet.
+    /// Waits on the read barrier if this node's state doesn't satisfy a stale read yet.
     async fn refresh_if_needed(
         &self,
         min_revision: Revision,
         max_age: Option<Duration>,
-        give_up: Instant,
+        deadline: Instant,
     ) -> Result<(), NodeError> {
         if min_revision > self.revision() {
-            self.0.barrier.pass(give_up).await?;
-            check_present(min_revision, &self.state())?;
+            self.0.barrier.wait(deadline).await?;
+            check_revision_reached(min_revision, &self.state())?;
         }
         let Some(max_age) = max_age else { return Ok(()) };
-        let fresh = |age: Option<Duration>| age.is_some_and(|age| age <= max_age);
-        if !fresh(self.0.barrier.age()) {
-            // The age shows whether the leader responded.
-            let _refused = self.0.barrier.pass(give_up).await;
+        let is_fresh = |age: Option<Duration>| age.is_some_and(|age| age <= max_age);
+        if !is_fresh(self.0.barrier.age()) {
+            // If this fails, the age check below returns `TooStale`.
+            let _ = self.0.barrier.wait(deadline).await;
             let age = self.0.barrier.age();
-            if !fresh(age) {
+            if !is_fresh(age) {
                 return Err(NodeError::TooStale { age, max_age });
             }
         }
         Ok(())
     }
 
-    /// Opens a watch. If it starts after a revision that this node hasn't reached, it passes the read barrier first.
-    ///
-    /// # Errors
-    /// `RevisionInFuture`, `TooManyWatches`, `ShuttingDown`, and the errors of the read barrier.
+    /// Opens a watch. If it starts after a revision that this node hasn't reached, it waits on the read barrier first.
     pub async fn watch(&self, selector: Selector, start: WatchStart, deadline: Instant) -> Result<Watch, NodeError> {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
@@ -275,7 +266,7 @@ impl Node {
             WatchStart::After(position) if position.cluster_id != self.0.cluster_id => Start::OtherCluster,
             WatchStart::After(Position { revision, .. }) => {
                 if revision > self.revision() {
-                    self.0.barrier.pass(give_up(deadline)).await?;
+                    self.0.barrier.wait(quorum_deadline(deadline)).await?;
                 }
                 Start::After(revision)
             }
@@ -283,23 +274,21 @@ impl Node {
         match self.0.hub.watch(selector, start) {
             Ok(watch) => Ok(watch),
             Err(WatchError::TooMany { limit }) => Err(NodeError::TooManyWatches { limit }),
-            Err(WatchError::RevisionInFuture { requested, current }) => Err(NodeError::RevisionInFuture {
-                asked: requested,
-                present: current,
-            }),
+            Err(WatchError::RevisionInFuture { requested, current }) => {
+                Err(NodeError::RevisionInFuture { requested, current })
+            }
         }
     }
 
-    /// Tries to pass the read barrier, which lowers [`Node::age`].
+    /// Requests a read index and waits until it is applied, which lowers [`Node::age`]. Ignores failures.
     pub async fn refresh_age(&self, deadline: Instant) {
-        // A failure leaves the age unchanged.
-        let _refused = self.0.barrier.pass(give_up(deadline)).await;
+        let _ = self.0.barrier.wait(quorum_deadline(deadline)).await;
     }
 
     /// Returns the time since the node started.
     #[must_use]
     pub fn uptime(&self) -> Duration {
-        self.0.clock.now().saturating_sub(self.0.started)
+        self.0.clock.now().saturating_sub(self.0.started_at)
     }
 
     /// Returns an upper bound of the age of this node's state. Returns `None` if the node hasn't heard from a quorum
@@ -309,13 +298,13 @@ impl Node {
         self.0.barrier.age()
     }
 
-    /// Returns the node's own state, however old it is.
+    /// Returns the local state, which may be stale.
     #[must_use]
     pub fn state(&self) -> State {
         self.0.hub.view().state.clone()
     }
 
-    /// Returns the revision of the node's own state.
+    /// Returns the revision of the local state.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.0.hub.view().state.revision()
@@ -398,35 +387,35 @@ impl Node {
 
     /// Returns the iteration count of the proposer's loop, which runs at least every 100 ms until the node stops.
     #[must_use]
-    pub fn proposer_turns(&self) -> u64 {
-        self.0.proposer.turns()
+    pub fn proposer_iterations(&self) -> u64 {
+        self.0.proposer.iterations()
     }
 
-    /// Transfers the leadership if this node leads and another voter can take over.
+    /// Transfers the leadership if this node is the leader and another voter can take over.
     pub async fn transfer_leadership(&self) {
-        self.0.raft.transfer_leadership(DRAIN_MAX).await;
+        self.0.raft.transfer_leadership(DRAIN_TIMEOUT).await;
     }
 
-    /// Rejects new calls, closes streams, and waits until the calls in flight are answered.
+    /// Rejects new calls, closes streams, and waits until the calls in flight have completed.
     pub async fn shut_down(&self) {
         self.0.stop.cancel();
         self.0.tasks.close();
-        if tokio::time::timeout(DRAIN_MAX, self.0.tasks.wait()).await.is_err() {
-            tracing::warn!("gave up waiting for calls in flight");
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.0.tasks.wait()).await.is_err() {
+            tracing::warn!("timed out waiting for calls in flight");
         }
     }
 }
 
-fn check_present(asked: Revision, state: &State) -> Result<(), NodeError> {
-    let present = state.revision();
-    if asked > present {
-        Err(NodeError::RevisionInFuture { asked, present })
+fn check_revision_reached(requested: Revision, state: &State) -> Result<(), NodeError> {
+    let current = state.revision();
+    if requested > current {
+        Err(NodeError::RevisionInFuture { requested, current })
     } else {
         Ok(())
     }
 }
 
 /// Returns the time until which a call waits for a leader and a quorum.
-fn give_up(deadline: Instant) -> Instant {
-    deadline.min(Instant::now() + UNAVAILABLE_AFTER)
+fn quorum_deadline(deadline: Instant) -> Instant {
+    deadline.min(Instant::now() + QUORUM_WAIT_TIMEOUT)
 }

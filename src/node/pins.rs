@@ -15,7 +15,7 @@ const PINS_MAX: usize = 64;
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on the estimated memory of old records that only pins keep alive.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
-/// The estimated memory that pinning costs for each later revision: a large record and its share of the maps.
+/// The estimated memory that a pin retains per later revision: one large record plus index overhead.
 const REVISION_COST_BYTES: u64 = 2_048;
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -1,11 +1,11 @@
 //! The leader's proposer, which [batches](super::batch) waiting writes and renewals into log entries.
 //!
-//! Each entry carries a *stamp*: a reading of the lease clock, taken *after* the entry's last call was collected. A
-//! *bare stamp* is an entry without calls, which only advances lease time. Entries are proposed for the current term
+//! Each entry carries a lease timestamp, read from the lease clock *after* the entry's last call was collected. A
+//! *tick entry* contains no calls and only advances lease time. Entries are proposed for the current term
 //! only ([`Raft::propose`]).
 //!
 //! The proposer holds calls back unless it has heard from a quorum within the election timeout. A call that is still
-//! waiting at its deadline fails as not applied.
+//! waiting at its deadline fails without being proposed.
 
 use std::{
     sync::{
@@ -29,14 +29,14 @@ use super::{
     error::Failure,
 };
 use crate::{
-    lease_clock::{BareStampSchedule, LeaseClock},
+    lease_clock::{LeaseClock, TickSchedule},
     model::{LeaseId, LogIndex, Revision, Term},
     raft::{Committed, Leadership, Raft},
     registry::{CommandReply, RenewalOutcome},
     wire::{log::Proposal, request::Write},
 };
 
-/// The maximum number of entries in flight. With more, each entry would only be smaller.
+/// The maximum number of entries in flight. A higher limit would only produce smaller batches.
 const IN_FLIGHT_MAX: usize = 2;
 const WRITE_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[Threshold {
     size: 256,
@@ -61,15 +61,15 @@ const WRITES_MAX_BYTES: usize = 32 << 20;
 const RENEWALS_MAX: usize = 4_096;
 /// The maximum encoded size of an entry's writes. A single write may exceed it.
 const ENTRY_MAX_BYTES: usize = 5 << 19;
-/// The minimum that a write counts towards `ENTRY_MAX_BYTES`, so that an entry has at most 4,096 writes.
+/// Each write is charged at least this much against `ENTRY_MAX_BYTES`, which limits an entry to 4,096 writes.
 const WRITE_MIN_BYTES: usize = ENTRY_MAX_BYTES / 4_096;
 /// The maximum number of renewals in an entry. A single call may exceed it.
 pub(super) const ENTRY_MAX_RENEWALS: usize = 100_000;
-/// The interval at which waiting calls check for a quorum, and the minimum delay between a failed proposal and a bare
-/// stamp.
-const QUORUM_RETRY: Duration = Duration::from_millis(10);
+/// The interval at which waiting calls check for a quorum, and the minimum delay between a failed proposal and a tick
+/// entry.
+const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The outcomes of some renewals, and the revision at which they were applied.
+/// The outcomes of a batch of renewals, and the revision at which they were applied.
 pub(super) type RenewalResults = (Vec<RenewalOutcome>, Revision);
 type WriteResult = (LogIndex, CommandReply);
 type WaitingWrite = (Write, Caller<WriteResult>, OwnedSemaphorePermit);
@@ -94,15 +94,15 @@ struct Caller<T> {
 
 impl<T> Caller<T> {
     /// Returns the reason why the call must not be proposed at `now`, if there is one.
-    fn failure(&self, leading: Option<Term>, now: Duration) -> Option<Failure> {
-        if leading.is_none() || self.term.is_some_and(|term| Some(term) != leading) {
+    fn failure(&self, leader_term: Option<Term>, now: Duration) -> Option<Failure> {
+        if leader_term.is_none() || self.term.is_some_and(|term| Some(term) != leader_term) {
             return Some(Failure::NotLeader);
         }
         (self.propose_by <= now).then_some(Failure::NoQuorum)
     }
 
-    fn answer(self, result: Result<T, Failure>) {
-        let _caller_left = self.reply.send(result);
+    fn respond(self, result: Result<T, Failure>) {
+        let _ = self.reply.send(result);
     }
 }
 
@@ -110,7 +110,7 @@ impl<T> Caller<T> {
 #[derive(Default)]
 struct Status {
     clock_running: AtomicBool,
-    turns: AtomicU64,
+    iterations: AtomicU64,
 }
 
 /// A handle to the [`Proposer`] task.
@@ -132,7 +132,7 @@ impl ProposerHandle {
         propose_by: Duration,
     ) -> Result<WriteResult, Failure> {
         let bytes = u32::try_from(write.encoded.len()).unwrap_or(u32::MAX);
-        let Ok(reserved) = self.free_bytes.clone().try_acquire_many_owned(bytes) else {
+        let Ok(permit) = self.free_bytes.clone().try_acquire_many_owned(bytes) else {
             return Err(Failure::Overloaded);
         };
         let (reply, response) = oneshot::channel();
@@ -143,9 +143,9 @@ impl ProposerHandle {
                 propose_by,
                 reply,
             },
-            reserved,
+            permit,
         ))?;
-        // The proposer answers every call, unless it was dropped. In that case, it may have proposed the write.
+        // The channel only closes if the proposer was dropped, possibly after it had proposed the write.
         response.await.unwrap_or(Err(Failure::Unknown))
     }
 
@@ -168,25 +168,25 @@ impl ProposerHandle {
         response.await.unwrap_or(Err(Failure::Unknown))
     }
 
-    /// Returns whether this node leads and its lease clock is running.
+    /// Returns whether this node is the leader and its lease clock is running.
     pub(super) fn clock_running(&self) -> bool {
         self.status.clock_running.load(Ordering::Relaxed)
     }
 
     /// Returns the number of iterations of the proposer's loop.
-    pub(super) fn turns(&self) -> u64 {
-        self.status.turns.load(Ordering::Relaxed)
+    pub(super) fn iterations(&self) -> u64 {
+        self.status.iterations.load(Ordering::Relaxed)
     }
 }
 
-/// One term of this node's leadership.
-struct Lead {
+/// The proposer's state for a term in which this node is the leader.
+struct LeaderState {
     term: Term,
     clock: LeaseClock,
-    bare: BareStampSchedule,
+    ticks: TickSchedule,
 }
 
-/// The callers of an entry, and its result.
+/// The result of a proposal, and the callers waiting for it.
 pub(super) struct FinishedEntry {
     writes: Vec<(Caller<WriteResult>, OwnedSemaphorePermit)>,
     renewals: Vec<WaitingRenewals>,
@@ -199,7 +199,7 @@ pub(super) struct Proposer {
     clock: Arc<dyn Clock>,
     quorum_timeout: Duration,
     status: Arc<Status>,
-    lead: Option<Lead>,
+    lead: Option<LeaderState>,
     writes: Queue<WaitingWrite>,
     renewals: Queue<WaitingRenewals>,
     /// The time of the last failed proposal.
@@ -207,7 +207,7 @@ pub(super) struct Proposer {
 }
 
 impl Batcher for Proposer {
-    type Finished = FinishedEntry;
+    type Output = FinishedEntry;
 
     async fn receive(&mut self) {
         tokio::select! {
@@ -217,7 +217,7 @@ impl Batcher for Proposer {
     }
 
     fn next(&mut self, in_flight: usize) -> Next<FinishedEntry> {
-        self.status.turns.fetch_add(1, Ordering::Relaxed);
+        self.status.iterations.fetch_add(1, Ordering::Relaxed);
         self.writes.receive_ready();
         self.renewals.receive_ready();
         let last_ack = self.lead.as_ref().and_then(|_| self.raft.last_quorum_ack());
@@ -236,16 +236,16 @@ impl Batcher for Proposer {
             let waiting = self.writes.calls().next().is_some() || self.renewals.calls().next().is_some();
             return Next::Wait(Some(
                 now + if waiting {
-                    QUORUM_RETRY
+                    QUORUM_RETRY_INTERVAL
                 } else {
                     LeaseClock::STEP_INTERVAL
                 },
             ));
         }
-        if due.is_some_and(|due| due <= now) || self.bare_stamp_is_due(in_flight) {
+        if due.is_some_and(|due| due <= now) || self.tick_is_due(in_flight) {
             return Next::Batch(self.propose_entry());
         }
-        let expiry = self.until_next_expiry().filter(|_| in_flight == 0);
+        let expiry = self.time_to_next_expiry().filter(|_| in_flight == 0);
         let step = expiry
             .unwrap_or(Duration::MAX)
             .clamp(Duration::from_millis(1), LeaseClock::STEP_INTERVAL);
@@ -256,9 +256,10 @@ impl Batcher for Proposer {
         if entry.result.is_err() {
             self.last_failure = Some(Instant::now());
         }
-        self.writes.finished(entry.writes.len());
-        self.renewals.finished(entry.renewals.iter().map(Call::size).sum());
-        entry.answer();
+        self.writes.record_completion(entry.writes.len());
+        self.renewals
+            .record_completion(entry.renewals.iter().map(Call::size).sum());
+        entry.respond();
     }
 
     fn leadership_changed(&mut self, leadership: &Leadership) {
@@ -269,10 +270,10 @@ impl Batcher for Proposer {
         };
         if self.lead.as_ref().is_none_or(|current| current.term != lead.term) {
             let (base, now) = (lead.base, self.clock.now());
-            self.lead = Some(Lead {
+            self.lead = Some(LeaderState {
                 term: lead.term,
                 clock: LeaseClock::begin(base, now),
-                bare: BareStampSchedule::new(),
+                ticks: TickSchedule::new(),
             });
         }
     }
@@ -303,41 +304,41 @@ impl Proposer {
         (proposer, handle)
     }
 
-    /// Runs until `stop` is cancelled. Then it rejects the waiting calls, and answers those in flight.
+    /// Runs until `stop` is cancelled. Then it rejects the waiting calls, and completes those in flight.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let leadership = self.raft.leadership();
         let mut in_flight = batch::run(&mut self, leadership, stop).await;
         for (_, caller, _) in self.writes.close() {
-            caller.answer(Err(Failure::ShuttingDown));
+            caller.respond(Err(Failure::ShuttingDown));
         }
         for (_, caller) in self.renewals.close() {
-            caller.answer(Err(Failure::ShuttingDown));
+            caller.respond(Err(Failure::ShuttingDown));
         }
         while let Some(entry) = in_flight.next().await {
-            entry.answer();
+            entry.respond();
         }
     }
 
     /// Rejects the waiting calls that must not be proposed.
     fn reject_calls(&mut self, has_quorum: bool) {
-        let (leading, now) = (self.lead.as_ref().map(|lead| lead.term), self.clock.now());
+        let (leader_term, now) = (self.lead.as_ref().map(|lead| lead.term), self.clock.now());
         // Without a quorum, this node knows nothing about the other disks, and another node may lead by now.
         let full = has_quorum && self.writes.calls().next().is_some() && !self.raft.quorum_has_space();
         let rejected = self.writes.remove(|(write, caller, _)| {
             let disk_full = (full && write.request.command.adds_data()).then_some(Failure::DiskFull);
-            caller.failure(leading, now).or(disk_full)
+            caller.failure(leader_term, now).or(disk_full)
         });
         for ((_, caller, _), failure) in rejected {
-            caller.answer(Err(failure));
+            caller.respond(Err(failure));
         }
         self.renewals
             .remove(|(_, caller)| caller.reply.is_closed().then_some(()));
-        for ((_, caller), failure) in self.renewals.remove(|(_, caller)| caller.failure(leading, now)) {
-            caller.answer(Err(failure));
+        for ((_, caller), failure) in self.renewals.remove(|(_, caller)| caller.failure(leader_term, now)) {
+            caller.respond(Err(failure));
         }
     }
 
-    /// Advances the lease clock if this node leads.
+    /// Advances the lease clock if this node is the leader.
     fn step_clock(&mut self) {
         let Some(lead) = &mut self.lead else { return };
         // `now` is read first, so the acknowledgement may seem older than it is, but never more recent.
@@ -352,22 +353,22 @@ impl Proposer {
             .store(lead.clock.is_running(now, ack), Ordering::Relaxed);
     }
 
-    /// Returns whether an entry is due although no calls are waiting.
-    fn bare_stamp_is_due(&self, in_flight: usize) -> bool {
-        // Raft may reject entries immediately while it still reports that this node leads.
-        if self.last_failure.is_some_and(|at| at.elapsed() < QUORUM_RETRY) {
+    /// Returns whether an empty entry is needed to advance lease time.
+    fn tick_is_due(&self, in_flight: usize) -> bool {
+        // Raft may reject entries immediately while it still reports that this node is the leader.
+        if self.last_failure.is_some_and(|at| at.elapsed() < QUORUM_RETRY_INTERVAL) {
             return false;
         }
         let (now, deadline) = (self.clock.now(), self.raft.next_deadline());
-        let is_due = |lead: &Lead| lead.bare.is_due(now, lead.clock.reading(), deadline, in_flight > 0);
+        let is_due = |lead: &LeaderState| lead.ticks.is_due(now, lead.clock.reading(), deadline, in_flight > 0);
         self.lead.as_ref().is_some_and(is_due)
     }
 
-    fn until_next_expiry(&self) -> Option<Duration> {
+    fn time_to_next_expiry(&self) -> Option<Duration> {
         Some(self.raft.next_deadline()?.since(self.lead.as_ref()?.clock.reading()))
     }
 
-    /// Collects the calls for one entry, stamps the entry and proposes it.
+    /// Collects the calls for one entry, assigns its lease timestamp and proposes it.
     fn propose_entry(&mut self) -> BoxFuture<'static, FinishedEntry> {
         let renewals = self.renewals.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(renewals.iter().map(|(ids, _)| ids));
@@ -382,7 +383,7 @@ impl Proposer {
         self.step_clock();
         let lead = self.lead.as_mut().expect("only a leader has a quorum");
         let stamp = lead.clock.reading();
-        lead.bare.stamped(self.clock.now(), stamp);
+        lead.ticks.record_proposal(self.clock.now(), stamp);
         let proposal = Proposal::new(stamp, self.clock.wall_ms(), ids.clone(), writes);
         let span = tracing::debug_span!("commit", writes = proposal.entry.requests.len(), renewals = ids.len());
         let committed = self.raft.propose(lead.term, proposal).instrument(span);
@@ -398,14 +399,14 @@ impl Proposer {
 }
 
 impl FinishedEntry {
-    fn answer(self) {
+    fn respond(self) {
         let result = self.result.as_ref().map_err(|failure| *failure);
         for (ids, caller) in self.renewals {
             let applied = result.map(|committed| &committed.applied);
-            caller.answer(applied.map(|applied| (results_for(&ids, &self.ids, &applied.renewals), applied.revision)));
+            caller.respond(applied.map(|applied| (results_for(&ids, &self.ids, &applied.renewals), applied.revision)));
         }
-        for (at, (caller, _)) in self.writes.into_iter().enumerate() {
-            caller.answer(result.map(|committed| (committed.index, committed.applied.replies[at].clone())));
+        for (index, (caller, _)) in self.writes.into_iter().enumerate() {
+            caller.respond(result.map(|committed| (committed.index, committed.applied.replies[index].clone())));
         }
     }
 }
@@ -419,7 +420,7 @@ pub(super) fn merge_ids<'a>(lists: impl Iterator<Item = &'a Vec<LeaseId>>) -> Ve
     merged
 }
 
-/// Returns the outcomes of `ids`, given the `outcomes` of the list into which they were `merged`.
+/// Looks up the outcome of each of `ids`. `outcomes[i]` belongs to `merged[i]`, and `merged` is sorted.
 pub(super) fn results_for(ids: &[LeaseId], merged: &[LeaseId], outcomes: &[RenewalOutcome]) -> Vec<RenewalOutcome> {
     if ids == merged && ids.len() == outcomes.len() {
         return outcomes.to_vec();

@@ -17,9 +17,9 @@ use super::{
 };
 use crate::{model::LeaseId, raft::Leadership};
 
-/// The maximum number of waiting requests, of all clients together.
-const WAITING_MAX: usize = 65_536;
-/// The first two messages don't wait, because the leader batches them again.
+/// The maximum number of waiting requests, across all clients.
+const QUEUE_CAPACITY: usize = 65_536;
+/// Up to two messages in flight are sent without a batching delay, because the leader batches renewals too.
 const THRESHOLDS: &[Threshold] = &[
     Threshold { size: 0, window_ms: 0 },
     Threshold { size: 0, window_ms: 0 },
@@ -32,7 +32,7 @@ const THRESHOLDS: &[Threshold] = &[
         window_ms: 100,
     },
 ];
-/// The maximum number of renewals whose clients no longer wait. Beyond it, the oldest are dropped.
+/// The maximum number of queued renewals whose callers have timed out. The oldest are dropped first.
 const UNCONFIRMED_MAX: usize = ENTRY_MAX_RENEWALS;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -51,16 +51,21 @@ impl Call for ClientRenewals {
 pub(super) struct RenewalMergerHandle(Sender<ClientRenewals>);
 
 impl RenewalMergerHandle {
-    /// Renews `ids` and returns the results in the same order. Returns `None` if they aren't confirmed before `until`.
-    ///
-    /// # Errors
-    /// `Overloaded` if too many renewals are waiting; `ShuttingDown`.
-    pub(super) async fn renew(&self, ids: Vec<LeaseId>, until: Instant) -> Result<Option<RenewalResults>, NodeError> {
+    /// Renews `ids` and returns the results in the same order. Returns `None` if they aren't confirmed before
+    /// `deadline`.
+    pub(super) async fn renew(
+        &self,
+        ids: Vec<LeaseId>,
+        deadline: Instant,
+    ) -> Result<Option<RenewalResults>, NodeError> {
         let (reply, response) = oneshot::channel();
         self.0
             .send(ClientRenewals { ids, reply })
             .map_err(|failure| failure.into_error("renewals", None))?;
-        Ok(tokio::time::timeout_at(until, response).await.ok().and_then(Result::ok))
+        Ok(tokio::time::timeout_at(deadline, response)
+            .await
+            .ok()
+            .and_then(Result::ok))
     }
 }
 
@@ -71,7 +76,7 @@ pub(super) struct RenewalMerger {
 
 impl RenewalMerger {
     pub(super) fn new(forwarder: Forwarder) -> (Self, RenewalMergerHandle) {
-        let (queue, sender) = Queue::new(WAITING_MAX, THRESHOLDS);
+        let (queue, sender) = Queue::new(QUEUE_CAPACITY, THRESHOLDS);
         (Self { forwarder, queue }, RenewalMergerHandle(sender))
     }
 
@@ -81,7 +86,7 @@ impl RenewalMerger {
         drop(batch::run(&mut self, leadership, stop).await);
     }
 
-    /// Tries again later, without the oldest unconfirmed renewals if there are too many.
+    /// Requeues the renewals, and drops the oldest unconfirmed ones beyond [`UNCONFIRMED_MAX`].
     fn retry(&mut self, clients: Vec<ClientRenewals>) {
         self.queue.retry(clients);
         let unconfirmed = self.queue.calls().filter(|client| client.reply.is_closed());
@@ -100,13 +105,13 @@ impl RenewalMerger {
 }
 
 impl Batcher for RenewalMerger {
-    type Finished = (Vec<ClientRenewals>, Vec<LeaseId>, Result<RenewalResults, Failure>);
+    type Output = (Vec<ClientRenewals>, Vec<LeaseId>, Result<RenewalResults, Failure>);
 
     async fn receive(&mut self) {
         self.queue.receive().await;
     }
 
-    fn next(&mut self, in_flight: usize) -> Next<Self::Finished> {
+    fn next(&mut self, in_flight: usize) -> Next<Self::Output> {
         self.queue.receive_ready();
         let (now, due) = (Instant::now(), self.queue.due(in_flight));
         if due.is_none_or(|due| due > now) {
@@ -120,17 +125,17 @@ impl Batcher for RenewalMerger {
         let ids = merge_ids(clients.iter().map(|client| &client.ids));
         let forwarder = self.forwarder.clone();
         Next::Batch(Box::pin(async move {
-            let renewing = forwarder.renew(ids.clone(), now + MESSAGE_TIMEOUT);
-            (clients, ids, forwarder.until_leader_changes(renewing).await)
+            let request = forwarder.renew(ids.clone(), now + MESSAGE_TIMEOUT);
+            (clients, ids, forwarder.until_leader_changes(request).await)
         }))
     }
 
-    fn finish(&mut self, (clients, ids, result): Self::Finished) {
+    fn finish(&mut self, (clients, ids, result): Self::Output) {
         let Ok((outcomes, revision)) = result else {
             return self.retry(clients);
         };
         for client in clients {
-            let _client_left = client.reply.send((results_for(&client.ids, &ids, &outcomes), revision));
+            let _ = client.reply.send((results_for(&client.ids, &ids, &outcomes), revision));
         }
     }
 

@@ -40,7 +40,7 @@ pub struct StateHash {
     pub hash: Vec<u8>,
 }
 
-/// The maximum age of a follower's state at which the follower reports the lease clock as running.
+/// A follower reports the lease clock as running if its state is at most this old.
 const RUNNING_CLOCK_MAX_AGE: Duration = Duration::from_secs(2);
 
 impl Node {
@@ -49,8 +49,8 @@ impl Node {
     pub fn status(&self) -> NodeStatus {
         let raft = self.0.raft.status();
         let age = self.age();
-        let leads = raft.role == Role::Leader;
-        let since_quorum = if leads {
+        let is_leader = raft.role == Role::Leader;
+        let since_quorum = if is_leader {
             self.0.raft.last_quorum_ack().map(|ack: Instant| ack.elapsed())
         } else {
             age
@@ -61,7 +61,7 @@ impl Node {
             log_index: raft.last_log_index,
             applied_index: self.0.hub.view().applied,
             since_quorum,
-            lease_clock_running: if leads {
+            lease_clock_running: if is_leader {
                 self.0.proposer.clock_running()
             } else {
                 age.is_some_and(|age| age <= RUNNING_CLOCK_MAX_AGE)
@@ -70,26 +70,30 @@ impl Node {
         }
     }
 
-    /// Returns the hash of the state at exactly the index `at`, or of the current state if `at` is 0. Waits until the
+    /// Returns the hash of the state at exactly `index`, or of the current state if `index` is 0. Waits until the
     /// node has applied that index.
     ///
     /// # Errors
-    /// The inner error is the applied index if the node has already passed `at`. The outer error is `NoQuorum` if the
-    /// node doesn't reach `at` before the deadline, or `ShuttingDown`.
-    pub async fn state_hash(&self, at: LogIndex, deadline: Instant) -> Result<Result<StateHash, LogIndex>, NodeError> {
-        let (applied_index, state) = if at == LogIndex(0) {
+    /// The inner error is the applied index if the node has already passed `index`. The outer error is `NoQuorum` if
+    /// the node doesn't reach `index` before the deadline, or `ShuttingDown`.
+    pub async fn state_hash(
+        &self,
+        index: LogIndex,
+        deadline: Instant,
+    ) -> Result<Result<StateHash, LogIndex>, NodeError> {
+        let (applied_index, state) = if index == LogIndex(0) {
             let view = self.0.hub.view();
             (view.applied, view.state.clone())
         } else {
-            match tokio::time::timeout_at(deadline, self.0.raft.state_at(at)).await {
-                Ok(Some(state)) => (at, state),
+            match tokio::time::timeout_at(deadline, self.0.raft.state_at(index)).await {
+                Ok(Some(state)) => (index, state),
                 Ok(None) => return Ok(Err(self.0.hub.view().applied)),
-                Err(_elapsed) => return Err(self.0.forwarder.explain(super::error::Failure::NoQuorum)),
+                Err(_elapsed) => return Err(self.0.forwarder.to_node_error(super::error::Failure::NoQuorum)),
             }
         };
         let hash = blocking::run(move || snapshot::state_hash(&state).to_vec())
             .await
-            .map_err(|_stopped| NodeError::ShuttingDown)?;
+            .map_err(|_| NodeError::ShuttingDown)?;
         Ok(Ok(StateHash { applied_index, hash }))
     }
 }

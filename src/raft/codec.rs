@@ -1,7 +1,8 @@
 //! Converts openraft's types to and from the messages of `roster.internal.v1`.
 //!
 //! The log, the snapshots and the messages between nodes contain only Roster's own types. A new version of openraft
-//! therefore never requires a migration of data. Decoding never panics, and rejects what openraft would only assert.
+//! therefore never requires a migration of data. Decoding never panics, and rejects input that would violate openraft's
+//! assertions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,28 +23,27 @@ use crate::{
     wire::{DecodeError, FORMAT, decode_known, internal, log},
 };
 
-/// The maximum log index and term. No cluster lives long enough to exceed it, and sums of larger numbers could
-/// overflow.
-const NUMBER_MAX: u64 = 1 << 60;
+/// The largest accepted log index or term. No real cluster reaches it, and it keeps arithmetic from overflowing.
+const INDEX_OR_TERM_MAX: u64 = 1 << 60;
 
 /// The maximum length of an error message that is sent to another node.
 const MESSAGE_MAX_CHARS: usize = 1_024;
 
 /// An error in data from another node or from the disk.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Malformed {
+pub(super) enum CodecError {
     /// The data can't be decoded.
     #[error(transparent)]
     Decode(DecodeError),
     /// A newer release wrote the data. Contains the data's format, if known.
-    #[error("{}", newer_version(.0.as_ref()))]
+    #[error("{}", newer_version_message(.0.as_ref()))]
     NewerVersion(Option<Format>),
     /// The data can be decoded but is invalid.
     #[error("{0}")]
     Invalid(String),
 }
 
-impl From<DecodeError> for Malformed {
+impl From<DecodeError> for CodecError {
     fn from(error: DecodeError) -> Self {
         match error {
             DecodeError::NewerVersion => Self::NewerVersion(None),
@@ -52,53 +52,48 @@ impl From<DecodeError> for Malformed {
     }
 }
 
-impl From<prost::DecodeError> for Malformed {
+impl From<prost::DecodeError> for CodecError {
     fn from(error: prost::DecodeError) -> Self {
         Self::Decode(error.into())
     }
 }
 
-impl From<Malformed> for std::io::Error {
-    fn from(malformed: Malformed) -> Self {
-        Self::new(std::io::ErrorKind::InvalidData, malformed)
+impl From<CodecError> for std::io::Error {
+    fn from(error: CodecError) -> Self {
+        Self::new(std::io::ErrorKind::InvalidData, error)
     }
 }
 
-impl From<Malformed> for tonic::Status {
-    fn from(malformed: Malformed) -> Self {
+impl From<CodecError> for tonic::Status {
+    fn from(error: CodecError) -> Self {
         // gRPC sends the message in a header, whose size is limited.
-        Self::invalid_argument(
-            malformed
-                .to_string()
-                .chars()
-                .take(MESSAGE_MAX_CHARS)
-                .collect::<String>(),
-        )
+        Self::invalid_argument(error.to_string().chars().take(MESSAGE_MAX_CHARS).collect::<String>())
     }
 }
 
-fn newer_version(format: Option<&Format>) -> String {
-    const OWN: &str = env!("CARGO_PKG_VERSION");
+fn newer_version_message(format: Option<&Format>) -> String {
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
     match format.filter(|format| format.number > FORMAT) {
         Some(Format { number, version }) => format!(
-            "cannot read format {number}, in use since {version}: this is version {OWN}. \
+            "cannot read format {number}, in use since {version}: this is version {VERSION}. \
              Start {version} or newer; the data is intact"
         ),
         None => format!(
-            "cannot read what a newer version wrote: this is version {OWN}. Start the newer version; the data is intact"
+            "cannot read data written by a newer version: this is version {VERSION}. \
+             Start the newer version; the data is intact"
         ),
     }
 }
 
-fn invalid<T>(what: impl Into<String>) -> Result<T, Malformed> {
-    Err(Malformed::Invalid(what.into()))
+fn invalid<T>(message: impl Into<String>) -> Result<T, CodecError> {
+    Err(CodecError::Invalid(message.into()))
 }
 
-fn number(what: &str, value: u64) -> Result<u64, Malformed> {
-    if value <= NUMBER_MAX {
+fn check_range(field: &str, value: u64) -> Result<u64, CodecError> {
+    if value <= INDEX_OR_TERM_MAX {
         Ok(value)
     } else {
-        invalid(format!("invalid {what} {value}: the maximum is {NUMBER_MAX}"))
+        invalid(format!("invalid {field} {value}: the maximum is {INDEX_OR_TERM_MAX}"))
     }
 }
 
@@ -109,11 +104,14 @@ pub(super) fn log_id_to_proto(id: &LogId) -> internal::LogId {
     }
 }
 
-pub(super) fn log_id_from_proto(id: &internal::LogId) -> Result<LogId, Malformed> {
-    Ok(log_id(number("term", id.term)?, number("log index", id.index)?))
+pub(super) fn log_id_from_proto(id: &internal::LogId) -> Result<LogId, CodecError> {
+    Ok(log_id(
+        check_range("term", id.term)?,
+        check_range("log index", id.index)?,
+    ))
 }
 
-pub(super) fn some_log_id(id: Option<&internal::LogId>) -> Result<Option<LogId>, Malformed> {
+pub(super) fn optional_log_id_from_proto(id: Option<&internal::LogId>) -> Result<Option<LogId>, CodecError> {
     id.map(log_id_from_proto).transpose()
 }
 
@@ -125,11 +123,11 @@ pub(super) fn vote_to_proto(vote: &Vote) -> internal::Vote {
     }
 }
 
-pub(super) fn vote_from_proto(vote: Option<&internal::Vote>) -> Result<Vote, Malformed> {
+pub(super) fn vote_from_proto(vote: Option<&internal::Vote>) -> Result<Vote, CodecError> {
     let Some(vote) = vote else {
         return invalid("missing vote");
     };
-    let term = number("term", vote.term)?;
+    let term = check_range("term", vote.term)?;
     Ok(if vote.committed {
         Vote::new_committed(term, vote.node_id)
     } else {
@@ -137,7 +135,6 @@ pub(super) fn vote_from_proto(vote: Option<&internal::Vote>) -> Result<Vote, Mal
     })
 }
 
-/// Converts a member to openraft's type for nodes.
 pub(super) fn address_of(member: &Member) -> NodeAddress {
     NodeAddress {
         name: member.name.as_str().to_owned(),
@@ -185,7 +182,7 @@ pub(super) fn membership_to_proto(membership: &Membership) -> internal::Membersh
     }
 }
 
-pub(super) fn membership_from_proto(membership: internal::Membership) -> Result<Membership, Malformed> {
+pub(super) fn membership_from_proto(membership: internal::Membership) -> Result<Membership, CodecError> {
     let mut nodes = BTreeMap::new();
     for node in membership.nodes {
         let internal::NodeInfo {
@@ -195,9 +192,9 @@ pub(super) fn membership_from_proto(membership: internal::Membership) -> Result<
             client_address,
         } = node;
         if !name.is_empty()
-            && let Err(problem) = NodeName::parse(&name)
+            && let Err(error) = NodeName::parse(&name)
         {
-            return invalid(format!("invalid name of node {node_id}: {problem}"));
+            return invalid(format!("invalid name of node {node_id}: {error}"));
         }
         let address = NodeAddress {
             name,
@@ -225,15 +222,15 @@ pub(super) fn meta_to_proto(meta: &SnapshotMeta, snapshot_id: &str) -> internal:
     }
 }
 
-pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMeta, Malformed> {
+pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMeta, CodecError> {
     let internal::SnapshotMeta {
         last_log_id,
         membership_log_id,
         membership,
         snapshot_id: _,
     } = meta;
-    let last_log_id = some_log_id(last_log_id.as_ref())?;
-    let membership_log_id = some_log_id(membership_log_id.as_ref())?;
+    let last_log_id = optional_log_id_from_proto(last_log_id.as_ref())?;
+    let membership_log_id = optional_log_id_from_proto(membership_log_id.as_ref())?;
     // The membership is empty before the first configuration, but openraft's constructor would reject that.
     let empty = |membership: &internal::Membership| membership.configs.is_empty() && membership.nodes.is_empty();
     let membership = match membership {
@@ -268,26 +265,28 @@ pub(super) fn record_to_bytes(record: &Record) -> Bytes {
 }
 
 /// Decodes a record's id, even if a newer version wrote the record.
-pub(super) fn record_id(bytes: &[u8]) -> Result<LogId, Malformed> {
+pub(super) fn record_id(bytes: &[u8]) -> Result<LogId, CodecError> {
     let record = internal::LogRecord::decode(bytes)?;
-    Ok(log_id(number("term", record.term)?, number("log index", record.index)?))
+    Ok(log_id(
+        check_range("term", record.term)?,
+        check_range("log index", record.index)?,
+    ))
 }
 
-/// Decodes consecutive records.
-pub(super) fn records_from_bytes(records: impl IntoIterator<Item = Bytes>) -> Result<Vec<Record>, Malformed> {
+pub(super) fn records_from_bytes(records: impl IntoIterator<Item = Bytes>) -> Result<Vec<Record>, CodecError> {
     let records = records.into_iter();
-    let mut read = Vec::with_capacity(records.size_hint().0);
+    let mut decoded = Vec::with_capacity(records.size_hint().0);
     for bytes in records {
         match record_from_bytes(bytes) {
-            Ok(record) => read.push(record),
-            Err(Malformed::NewerVersion(None)) => return Err(Malformed::NewerVersion(last_format(&read))),
+            Ok(record) => decoded.push(record),
+            Err(CodecError::NewerVersion(None)) => return Err(CodecError::NewerVersion(last_format(&decoded))),
             Err(error) => return Err(error),
         }
     }
-    Ok(read)
+    Ok(decoded)
 }
 
-/// Returns the last format that one of these records sets.
+/// Returns the format of the last `SetFormat` command in `records`.
 fn last_format(records: &[Record]) -> Option<Format> {
     let entries = records.iter().filter_map(|record| match &record.payload {
         EntryPayload::Normal(entry) => Some(entry.entry()),
@@ -303,10 +302,10 @@ fn last_format(records: &[Record]) -> Option<Format> {
     formats.next_back().cloned()
 }
 
-pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, Malformed> {
+pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, CodecError> {
     use internal::log_record::Payload as Proto;
     let internal::LogRecord { term, index, payload } = decode_known(bytes.clone())?;
-    let id = log_id(number("term", term)?, number("log index", index)?);
+    let id = log_id(check_range("term", term)?, check_range("log index", index)?);
     let payload: Payload = match payload {
         Some(Proto::Blank(internal::Blank {})) => EntryPayload::Blank,
         Some(Proto::Entry(entry)) => EntryPayload::Normal(LogEntry::from_record(log::entry_from_proto(entry)?, bytes)),
@@ -316,7 +315,6 @@ pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, Malformed> {
     Ok(Record::new(id, payload))
 }
 
-/// Encodes an append. openraft guarantees that its vote is a leader's and that its records are consecutive.
 pub(super) fn append_request_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> internal::AppendRequest {
     internal::AppendRequest {
         vote: Some(vote_to_proto(&request.vote)),
@@ -326,22 +324,22 @@ pub(super) fn append_request_to_proto(request: &AppendEntriesRequest<TypeConfig>
     }
 }
 
-/// Decodes an append and checks what openraft assumes: the vote is a leader's, and the records are
+/// Decodes an AppendEntries request and validates openraft's preconditions: the vote is a leader's, and the records are
 /// consecutive, ordered by id, and not from a later term than the leader's.
 pub(super) fn append_request_from_proto(
     request: internal::AppendRequest,
-) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+) -> Result<AppendEntriesRequest<TypeConfig>, CodecError> {
     let vote = vote_from_proto(request.vote.as_ref())?;
     if !vote.committed {
         return invalid("invalid append: the sender isn't a leader");
     }
-    let prev_log_id = some_log_id(request.prev_log_id.as_ref())?;
+    let prev_log_id = optional_log_id_from_proto(request.prev_log_id.as_ref())?;
     let entries = records_from_bytes(request.records)?;
     let mut last = prev_log_id;
     for entry in &entries {
         let id = entry.log_id;
-        let follows = id.index() == last.map_or(0, |last| last.index() + 1) && Some(id) > last;
-        if !follows {
+        let is_consecutive = id.index() == last.map_or(0, |last| last.index() + 1) && Some(id) > last;
+        if !is_consecutive {
             return invalid(format!("invalid append: record {id} doesn't follow {last:?}"));
         }
         last = Some(id);
@@ -352,35 +350,35 @@ pub(super) fn append_request_from_proto(
     Ok(AppendEntriesRequest {
         vote,
         prev_log_id,
-        leader_commit: some_log_id(request.leader_commit.as_ref())?,
+        leader_commit: optional_log_id_from_proto(request.leader_commit.as_ref())?,
         entries,
     })
 }
 
 pub(super) fn append_response_to_proto(result: &StreamAppendResult<TypeConfig>) -> internal::AppendResponse {
     use internal::append_response::Result as Proto;
-    let sent = match result {
+    let result = match result {
         Ok(Some(matched)) => Proto::Matched(log_id_to_proto(matched)),
         Ok(None) => Proto::Empty(true),
-        Err(StreamAppendError::Conflict(at)) => Proto::Conflict(log_id_to_proto(at)),
+        Err(StreamAppendError::Conflict(conflict)) => Proto::Conflict(log_id_to_proto(conflict)),
         Err(StreamAppendError::HigherVote(vote)) => Proto::HigherVote(vote_to_proto(vote)),
     };
     internal::AppendResponse {
-        result: Some(sent),
+        result: Some(result),
         ..internal::AppendResponse::default()
     }
 }
 
 pub(super) fn append_response_from_proto(
     response: &internal::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, Malformed> {
+) -> Result<StreamAppendResult<TypeConfig>, CodecError> {
     use internal::append_response::Result as Proto;
     Ok(match &response.result {
         Some(Proto::Matched(matched)) => Ok(Some(log_id_from_proto(matched)?)),
         Some(Proto::Empty(_)) => Ok(None),
-        Some(Proto::Conflict(at)) => Err(StreamAppendError::Conflict(log_id_from_proto(at)?)),
+        Some(Proto::Conflict(conflict)) => Err(StreamAppendError::Conflict(log_id_from_proto(conflict)?)),
         Some(Proto::HigherVote(vote)) => Err(StreamAppendError::HigherVote(vote_from_proto(Some(vote))?)),
-        None => return invalid("unknown result in the response to an append"),
+        None => return invalid("invalid append response: unknown result"),
     })
 }
 
@@ -394,12 +392,12 @@ pub(super) fn transfer_to_proto(request: &TransferLeaderRequest<TypeConfig>) -> 
 
 pub(super) fn transfer_from_proto(
     request: &internal::TransferLeaderRequest,
-) -> Result<TransferLeaderRequest<TypeConfig>, Malformed> {
+) -> Result<TransferLeaderRequest<TypeConfig>, CodecError> {
     let vote = vote_from_proto(request.from.as_ref())?;
     Ok(TransferLeaderRequest::new(
         vote,
         request.to,
-        some_log_id(request.last_log_id.as_ref())?,
+        optional_log_id_from_proto(request.last_log_id.as_ref())?,
     ))
 }
 
@@ -418,7 +416,7 @@ mod tests {
         }
     }
 
-    fn joint() -> Membership {
+    fn joint_membership() -> Membership {
         let nodes = [
             (1, address("n1")),
             (2, address("n2")),
@@ -432,7 +430,7 @@ mod tests {
         let entry = log::Proposal::new(LeaseTime(7), 8, vec![LeaseId(1), LeaseId(5)], vec![]);
         vec![
             Record::new(log_id(1, 3), EntryPayload::Blank),
-            Record::new(log_id(1, 4), EntryPayload::Membership(joint())),
+            Record::new(log_id(1, 4), EntryPayload::Membership(joint_membership())),
             Record::new(log_id(2, 5), EntryPayload::Normal(LogEntry::new(entry))),
         ]
     }
@@ -450,10 +448,10 @@ mod tests {
     fn records_round_trip() {
         for record in records() {
             let bytes = record_to_bytes(&record);
-            let read = record_from_bytes(bytes.clone()).unwrap();
-            assert_eq!(read.log_id, record.log_id);
-            assert_eq!(format!("{read:?}"), format!("{record:?}"));
-            assert_eq!(record_to_bytes(&read), bytes, "a follower keeps the leader's bytes");
+            let decoded = record_from_bytes(bytes.clone()).unwrap();
+            assert_eq!(decoded.log_id, record.log_id);
+            assert_eq!(format!("{decoded:?}"), format!("{record:?}"));
+            assert_eq!(record_to_bytes(&decoded), bytes, "a follower keeps the leader's bytes");
         }
     }
 
@@ -463,27 +461,27 @@ mod tests {
             number: FORMAT + 1,
             version: "9.8.7".into(),
         };
-        let raise = log::Proposal::new(LeaseTime(0), 0, vec![], vec![Write::set_format(format)]);
-        let raise = Record::new(log_id(1, 3), EntryPayload::Normal(LogEntry::new(raise)));
+        let set_format = log::Proposal::new(LeaseTime(0), 0, vec![], vec![Write::set_format(format)]);
+        let set_format = Record::new(log_id(1, 3), EntryPayload::Normal(LogEntry::new(set_format)));
         let mut newer = record_to_bytes(&Record::new(log_id(1, 4), EntryPayload::Blank)).to_vec();
         prost::encoding::uint32::encode(99, &1, &mut newer);
         let newer = Bytes::from(newer);
         assert_eq!(record_id(&newer).unwrap(), log_id(1, 4));
 
-        let own = env!("CARGO_PKG_VERSION");
-        let problem = |records: Vec<Bytes>| records_from_bytes(records).unwrap_err().to_string();
+        let version = env!("CARGO_PKG_VERSION");
+        let error_message = |records: Vec<Bytes>| records_from_bytes(records).unwrap_err().to_string();
         assert_eq!(
-            problem(vec![record_to_bytes(&raise), newer.clone()]),
+            error_message(vec![record_to_bytes(&set_format), newer.clone()]),
             format!(
-                "cannot read format {}, in use since 9.8.7: this is version {own}. \
+                "cannot read format {}, in use since 9.8.7: this is version {version}. \
                  Start 9.8.7 or newer; the data is intact",
                 FORMAT + 1
             )
         );
         assert_eq!(
-            problem(vec![newer]),
+            error_message(vec![newer]),
             format!(
-                "cannot read what a newer version wrote: this is version {own}. \
+                "cannot read data written by a newer version: this is version {version}. \
                  Start the newer version; the data is intact"
             )
         );
@@ -491,41 +489,41 @@ mod tests {
 
     #[test]
     fn append_requests_round_trip() {
-        let read = append_request_from_proto(append_request_to_proto(&append())).unwrap();
-        assert_eq!(format!("{read:?}"), format!("{:?}", append()));
+        let decoded = append_request_from_proto(append_request_to_proto(&append())).unwrap();
+        assert_eq!(format!("{decoded:?}"), format!("{:?}", append()));
     }
 
     #[test]
     fn invalid_append_requests_are_rejected() {
-        let broken = |change: fn(&mut AppendEntriesRequest<TypeConfig>)| {
+        let assert_rejected = |change: fn(&mut AppendEntriesRequest<TypeConfig>)| {
             let mut request = append();
             change(&mut request);
             append_request_from_proto(append_request_to_proto(&request)).unwrap_err();
         };
-        broken(|request| request.vote = Vote::new(2, 1));
-        broken(|request| request.vote = Vote::new_committed(1, 1));
-        broken(|request| drop(request.entries.remove(1)));
-        broken(|request| request.prev_log_id = None);
-        broken(|request| request.prev_log_id = Some(log_id(2, 2)));
-        broken(|request| request.leader_commit = Some(log_id(1, u64::MAX)));
-        broken(|request| request.entries[2].log_id = log_id(u64::MAX, 5));
-        let mut unset = append_request_to_proto(&append());
-        unset.vote = None;
-        append_request_from_proto(unset).unwrap_err();
+        assert_rejected(|request| request.vote = Vote::new(2, 1));
+        assert_rejected(|request| request.vote = Vote::new_committed(1, 1));
+        assert_rejected(|request| drop(request.entries.remove(1)));
+        assert_rejected(|request| request.prev_log_id = None);
+        assert_rejected(|request| request.prev_log_id = Some(log_id(2, 2)));
+        assert_rejected(|request| request.leader_commit = Some(log_id(1, u64::MAX)));
+        assert_rejected(|request| request.entries[2].log_id = log_id(u64::MAX, 5));
+        let mut without_vote = append_request_to_proto(&append());
+        without_vote.vote = None;
+        append_request_from_proto(without_vote).unwrap_err();
     }
 
     #[test]
     fn append_responses_round_trip() {
-        let answers = [
+        let responses = [
             Ok(None),
             Ok(Some(log_id(3, 9))),
             Err(StreamAppendError::Conflict(log_id(1, 2))),
             Err(StreamAppendError::HigherVote(Vote::new(4, 2))),
         ];
-        for answer in answers {
+        for response in responses {
             assert_eq!(
-                append_response_from_proto(&append_response_to_proto(&answer)).unwrap(),
-                answer
+                append_response_from_proto(&append_response_to_proto(&response)).unwrap(),
+                response
             );
         }
         append_response_from_proto(&internal::AppendResponse::default()).unwrap_err();
@@ -535,7 +533,10 @@ mod tests {
     fn snapshot_metadata_round_trips() {
         for (last, membership) in [
             (None, StoredMembership::default()),
-            (Some(log_id(2, 9)), StoredMembership::new(Some(log_id(1, 4)), joint())),
+            (
+                Some(log_id(2, 9)),
+                StoredMembership::new(Some(log_id(1, 4)), joint_membership()),
+            ),
         ] {
             let meta = SnapshotMeta {
                 last_log_id: last,
@@ -547,17 +548,17 @@ mod tests {
 
     #[test]
     fn inconsistent_configurations_are_rejected() {
-        let mut twice = membership_to_proto(&joint());
-        twice.nodes.push(twice.nodes[0].clone());
-        membership_from_proto(twice).unwrap_err();
-        let mut missing = membership_to_proto(&joint());
+        let mut duplicate = membership_to_proto(&joint_membership());
+        duplicate.nodes.push(duplicate.nodes[0].clone());
+        membership_from_proto(duplicate).unwrap_err();
+        let mut missing = membership_to_proto(&joint_membership());
         missing.nodes.pop();
         membership_from_proto(missing).unwrap_err();
-        let mut empty = membership_to_proto(&joint());
+        let mut empty = membership_to_proto(&joint_membership());
         empty.configs[1].node_ids.clear();
         membership_from_proto(empty).unwrap_err();
-        let mut nameless = membership_to_proto(&joint());
-        nameless.nodes[0].name = "not a name".into();
-        membership_from_proto(nameless).unwrap_err();
+        let mut invalid_name = membership_to_proto(&joint_membership());
+        invalid_name.nodes[0].name = "not a name".into();
+        membership_from_proto(invalid_name).unwrap_err();
     }
 }

@@ -15,15 +15,16 @@ use tokio::{sync::watch, time::Instant};
 use super::{Core, apply_progress::ApplyProgress, leadership::successor};
 use crate::{model::NodeId, wire::internal::AppendResponse};
 
-/// The interval at which a node with little space purges its log.
-const PURGE_EVERY: Duration = Duration::from_secs(1);
+/// The interval at which a node that is low on disk space purges its log.
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader transfers its leadership after its disk has been full for this long. Disks often fill up together, and the
 /// other nodes need time to report that.
-const TRANSFER_AFTER: Duration = Duration::from_secs(3);
+const TRANSFER_DELAY: Duration = Duration::from_secs(3);
 /// The delay before the leader retries a leadership transfer.
-const TRANSFER_AGAIN_AFTER: Duration = Duration::from_secs(30);
-/// Replaces both transfer delays if the leader can't write at all, because no write succeeds while it leads.
-const TRANSFER_EXHAUSTED_AFTER: Duration = Duration::from_secs(1);
+const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The transfer delay and retry interval if the leader's disk is exhausted. It is short because all writes fail until
+/// another node takes over.
+const EXHAUSTED_TRANSFER_DELAY: Duration = Duration::from_secs(1);
 
 /// The space that is left on the disk with a node's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +34,7 @@ pub enum DiskSpace {
     Enough,
     /// The node takes snapshots early and purges all log records that they cover.
     Low,
-    /// The disk counts as full. The leader rejects writes that add data unless a quorum of the voters has space.
+    /// The disk is nearly full. The leader rejects writes that add data unless a quorum of the voters has space.
     Full,
     /// Nothing can be written. The node doesn't count towards the write quorum.
     Exhausted,
@@ -42,13 +43,13 @@ pub enum DiskSpace {
 /// The disk space of this node and, on the leader, of its peers.
 #[derive(Debug)]
 pub(super) struct Disks {
-    own: watch::Sender<DiskSpace>,
-    /// Reports that are older than this are outdated.
-    silent_after: Duration,
+    local: watch::Sender<DiskSpace>,
+    /// The age at which a peer's report becomes stale.
+    report_ttl: Duration,
     reports: Mutex<Reports>,
 }
 
-/// The other nodes' reports to the leader of one term.
+/// The disk space that followers have reported in one term.
 #[derive(Debug)]
 struct Reports {
     term: u64,
@@ -59,7 +60,7 @@ struct Reports {
 #[derive(Clone, Copy, Debug)]
 struct Report {
     space: DiskSpace,
-    at: Instant,
+    received_at: Instant,
 }
 
 impl Reports {
@@ -79,33 +80,33 @@ impl Report {
 }
 
 impl Disks {
-    pub(super) fn new(silent_after: Duration) -> Self {
+    pub(super) fn new(report_ttl: Duration) -> Self {
         Self {
-            own: watch::Sender::default(),
-            silent_after,
+            local: watch::Sender::default(),
+            report_ttl,
             reports: Mutex::new(Reports::new(0)),
         }
     }
 
-    pub(super) fn own(&self) -> DiskSpace {
-        *self.own.borrow()
+    pub(super) fn local(&self) -> DiskSpace {
+        *self.local.borrow()
     }
 
-    pub(super) fn set_own(&self, space: DiskSpace) {
-        self.own
-            .send_if_modified(|known| std::mem::replace(known, space) != space);
+    pub(super) fn set_local(&self, space: DiskSpace) {
+        self.local
+            .send_if_modified(|current| std::mem::replace(current, space) != space);
     }
 
     /// Waits until nothing can be written to this node's disk.
-    pub(super) async fn exhausted(&self) {
-        let mut own = self.own.subscribe();
-        let _sender_is_alive = own.wait_for(|space| *space == DiskSpace::Exhausted).await;
+    pub(super) async fn wait_until_exhausted(&self) {
+        let mut local = self.local.subscribe();
+        let _ = local.wait_for(|space| *space == DiskSpace::Exhausted).await;
     }
 
     /// Adds this node's disk space to a response to the leader.
-    pub(super) fn add_own_status(&self, response: AppendResponse) -> AppendResponse {
+    pub(super) fn add_local_status(&self, response: AppendResponse) -> AppendResponse {
         AppendResponse {
-            disk_full: self.own() >= DiskSpace::Full,
+            disk_full: self.local() >= DiskSpace::Full,
             ..response
         }
     }
@@ -117,28 +118,32 @@ impl Disks {
             *reports = Reports::new(term);
         }
         if term == reports.term {
-            let at = Instant::now();
-            reports.nodes.insert(node_id.0, Report { space, at });
+            let received_at = Instant::now();
+            reports.nodes.insert(node_id.0, Report { space, received_at });
         }
     }
 
-    /// Returns the voters with space, or `None` if no disk is known to be full. An unresponsive voter is excluded,
-    /// because a voter with a full disk may have to store each write in its place.
-    pub(super) fn with_space(&self, own: NodeId, voters: impl Iterator<Item = u64>) -> Option<BTreeSet<u64>> {
-        let own_is_full = self.own() >= DiskSpace::Full;
+    /// Returns the voters with space, or `None` if no disk is known to be full. Unresponsive voters are excluded,
+    /// because without them the quorum may depend on a voter whose disk is full.
+    pub(super) fn voters_with_space(
+        &self,
+        local_id: NodeId,
+        voters: impl Iterator<Item = u64>,
+    ) -> Option<BTreeSet<u64>> {
+        let local_is_full = self.local() >= DiskSpace::Full;
         let reports = self.lock();
-        let is_recent = |at: Instant| at.elapsed() <= self.silent_after;
-        if !own_is_full
+        let is_recent = |at: Instant| at.elapsed() <= self.report_ttl;
+        if !local_is_full
             && !reports
                 .nodes
                 .values()
-                .any(|report| report.is_full() && is_recent(report.at))
+                .any(|report| report.is_full() && is_recent(report.received_at))
         {
             return None;
         }
         let has_space = |id: &u64| match reports.nodes.get(id) {
-            _ if *id == own.0 => !own_is_full,
-            Some(report) => !report.is_full() && is_recent(report.at),
+            _ if *id == local_id.0 => !local_is_full,
+            Some(report) => !report.is_full() && is_recent(report.received_at),
             // The voter may not have reported yet in this term.
             None => is_recent(reports.since),
         };
@@ -146,10 +151,10 @@ impl Disks {
     }
 
     /// Returns the space that a node reported recently.
-    pub(super) fn reported(&self, node_id: u64) -> Option<DiskSpace> {
+    pub(super) fn reported_space(&self, node_id: u64) -> Option<DiskSpace> {
         let reports = self.lock();
         let report = reports.nodes.get(&node_id)?;
-        (report.at.elapsed() <= self.silent_after).then_some(report.space)
+        (report.received_at.elapsed() <= self.report_ttl).then_some(report.space)
     }
 
     fn lock(&self) -> MutexGuard<'_, Reports> {
@@ -157,52 +162,54 @@ impl Disks {
     }
 }
 
-/// While there is little space, purges the log behind the latest snapshot and transfers the leadership to a voter with
+/// While disk space is low, purges the log up to the latest snapshot and transfers the leadership to a voter with
 /// space. Returns when the node stops.
-pub(super) async fn save_space(core: Core, disks: Arc<Disks>, progress: Arc<ApplyProgress>) {
-    let mut own = disks.own.subscribe();
-    let mut transferred: Option<Instant> = None;
+pub(super) async fn handle_low_space(core: Core, disks: Arc<Disks>, progress: Arc<ApplyProgress>) {
+    let mut local = disks.local.subscribe();
+    let mut last_transfer: Option<Instant> = None;
     loop {
         progress.set_low_space(false);
-        if own.wait_for(|space| *space >= DiskSpace::Low).await.is_err() {
+        if local.wait_for(|space| *space >= DiskSpace::Low).await.is_err() {
             return;
         }
         progress.set_low_space(true);
         let mut full_since: Option<Instant> = None;
-        while disks.own() >= DiskSpace::Low {
-            let covered = {
+        while disks.local() >= DiskSpace::Low {
+            let snapshot_log_id = {
                 let metrics = core.metrics();
                 let metrics = metrics.borrow_watched();
-                metrics.snapshot.filter(|covered| Some(*covered) > metrics.purged)
+                metrics
+                    .snapshot
+                    .filter(|snapshot_log_id| Some(*snapshot_log_id) > metrics.purged)
             };
-            if let Some(covered) = covered
-                && core.trigger().purge_log(covered.index()).await.is_err()
+            if let Some(snapshot_log_id) = snapshot_log_id
+                && core.trigger().purge_log(snapshot_log_id.index()).await.is_err()
             {
                 return;
             }
-            full_since = (disks.own() >= DiskSpace::Full).then(|| full_since.unwrap_or_else(Instant::now));
-            let exhausted = disks.own() == DiskSpace::Exhausted;
-            let (after, again_after) = match exhausted {
-                true => (TRANSFER_EXHAUSTED_AFTER, TRANSFER_EXHAUSTED_AFTER),
-                false => (TRANSFER_AFTER, TRANSFER_AGAIN_AFTER),
+            full_since = (disks.local() >= DiskSpace::Full).then(|| full_since.unwrap_or_else(Instant::now));
+            let exhausted = disks.local() == DiskSpace::Exhausted;
+            let (delay, retry_interval) = match exhausted {
+                true => (EXHAUSTED_TRANSFER_DELAY, EXHAUSTED_TRANSFER_DELAY),
+                false => (TRANSFER_DELAY, TRANSFER_RETRY_INTERVAL),
             };
             // Even a voter with a full disk can store removals and renewals.
             let is_better = |voter: &u64| {
                 disks
-                    .reported(*voter)
+                    .reported_space(*voter)
                     .is_some_and(|space| space < DiskSpace::Full || exhausted)
             };
-            if full_since.is_some_and(|since| since.elapsed() >= after)
-                && transferred.is_none_or(|at| at.elapsed() > again_after)
+            if full_since.is_some_and(|since| since.elapsed() >= delay)
+                && last_transfer.is_none_or(|at| at.elapsed() > retry_interval)
                 && let Some(successor) = successor(&core, &disks).filter(is_better)
             {
-                transferred = Some(Instant::now());
+                last_transfer = Some(Instant::now());
                 tracing::warn!(to = successor, "low disk space: transferring leadership");
                 if core.trigger().transfer_leader(successor).await.is_err() {
                     return;
                 }
             }
-            tokio::time::sleep(PURGE_EVERY).await;
+            tokio::time::sleep(PURGE_INTERVAL).await;
         }
     }
 }
@@ -214,42 +221,42 @@ mod tests {
         *,
     };
 
-    const SILENT_AFTER: Duration = Duration::from_secs(1);
-    const OWN: NodeId = NodeId(1);
+    const REPORT_TTL: Duration = Duration::from_secs(1);
+    const LOCAL_ID: NodeId = NodeId(1);
 
-    fn respond(leader: &Disks, term: u64, node_id: u64, space: DiskSpace) {
+    fn report(leader: &Disks, term: u64, node_id: u64, space: DiskSpace) {
         leader.record(term, NodeId(node_id), space);
     }
 
-    fn with_space(disks: &Disks) -> Option<Vec<u64>> {
-        Some(disks.with_space(OWN, 1..=3)?.into_iter().collect())
+    fn voters_with_space(disks: &Disks) -> Option<Vec<u64>> {
+        Some(disks.voters_with_space(LOCAL_ID, 1..=3)?.into_iter().collect())
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_voters_that_report_space_count() {
-        let disks = Disks::new(SILENT_AFTER);
-        respond(&disks, 1, 2, Enough);
-        respond(&disks, 1, 3, Enough);
-        assert_eq!(with_space(&disks), None);
-        respond(&disks, 1, 3, Full);
-        assert_eq!(with_space(&disks), Some(vec![1, 2]));
-        disks.set_own(DiskSpace::Full);
-        assert_eq!(with_space(&disks), Some(vec![2]));
-        disks.set_own(DiskSpace::Low);
-        tokio::time::advance(SILENT_AFTER * 2).await;
-        respond(&disks, 1, 3, Full);
-        assert_eq!(with_space(&disks), Some(vec![1]), "node 2 is silent");
+        let disks = Disks::new(REPORT_TTL);
+        report(&disks, 1, 2, Enough);
+        report(&disks, 1, 3, Enough);
+        assert_eq!(voters_with_space(&disks), None);
+        report(&disks, 1, 3, Full);
+        assert_eq!(voters_with_space(&disks), Some(vec![1, 2]));
+        disks.set_local(DiskSpace::Full);
+        assert_eq!(voters_with_space(&disks), Some(vec![2]));
+        disks.set_local(DiskSpace::Low);
+        tokio::time::advance(REPORT_TTL * 2).await;
+        report(&disks, 1, 3, Full);
+        assert_eq!(voters_with_space(&disks), Some(vec![1]), "node 2 is unresponsive");
     }
 
     #[tokio::test(start_paused = true)]
     async fn new_leader_gives_voters_time_to_report() {
-        let disks = Disks::new(SILENT_AFTER);
-        respond(&disks, 1, 2, Full);
-        respond(&disks, 2, 3, Full);
-        respond(&disks, 1, 3, Enough);
-        assert_eq!(with_space(&disks), Some(vec![1, 2]));
-        tokio::time::advance(SILENT_AFTER * 2).await;
-        respond(&disks, 2, 3, Full);
-        assert_eq!(with_space(&disks), Some(vec![1]));
+        let disks = Disks::new(REPORT_TTL);
+        report(&disks, 1, 2, Full);
+        report(&disks, 2, 3, Full);
+        report(&disks, 1, 3, Enough);
+        assert_eq!(voters_with_space(&disks), Some(vec![1, 2]));
+        tokio::time::advance(REPORT_TTL * 2).await;
+        report(&disks, 2, 3, Full);
+        assert_eq!(voters_with_space(&disks), Some(vec![1]));
     }
 }

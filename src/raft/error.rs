@@ -2,13 +2,13 @@
 
 use crate::model::NodeId;
 
-/// The reason why a node's Raft can't start.
+/// An error that prevents Raft from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The timings contradict each other.
+    /// The heartbeat interval or the election timeouts are invalid.
     #[error("invalid Raft timings: {0}")]
     Timings(String),
-    /// The log or the latest snapshot can't be read, or they contradict each other.
+    /// The log or the latest snapshot can't be read, or they are inconsistent.
     #[error("cannot restore the log and the latest snapshot: {0}")]
     Restore(String),
     /// The process must exit: the disk failed, or a newer version wrote the log or the latest snapshot.
@@ -36,8 +36,8 @@ pub enum InitializeError {
 /// The reason why a proposal failed, or why its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Not appended: this node isn't the leader of that term.
-    #[error("this node isn't the leader of that term")]
+    /// Not appended: this node isn't the leader of the requested term.
+    #[error("this node isn't the leader of the requested term")]
     NotLeader {
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -62,8 +62,8 @@ pub enum ReadIndexError {
         /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// No quorum confirmed that this node still leads.
-    #[error("no quorum confirmed that this node leads")]
+    /// No quorum confirmed that this node is still the leader.
+    #[error("leadership was not confirmed by a quorum")]
     NoQuorum,
     /// The node is shutting down, or has failed.
     #[error("the node is shutting down")]

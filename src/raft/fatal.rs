@@ -2,15 +2,15 @@
 
 use tokio::sync::watch;
 
-use super::codec::Malformed;
+use super::codec::CodecError;
 
-/// Reports the error after which the process must exit. Keeps only the first error, which all clones share.
+/// A shared slot for the first fatal error. The process must exit once it is set.
 #[derive(Clone, Debug, Default)]
 pub struct Fatal(watch::Sender<Option<String>>);
 
 impl Fatal {
     /// Reports a fatal error.
-    pub fn end(&self, reason: String) {
+    pub fn report(&self, reason: String) {
         self.0.send_if_modified(|first| {
             let is_first = first.is_none();
             first.get_or_insert(reason);
@@ -20,9 +20,9 @@ impl Fatal {
 
     /// Reports `error` as fatal if a newer version wrote the data, because reading it again would always fail. Returns
     /// `error`.
-    pub(super) fn check(&self, error: Malformed) -> Malformed {
-        if matches!(error, Malformed::NewerVersion(_)) {
-            self.end(error.to_string());
+    pub(super) fn report_if_newer_version(&self, error: CodecError) -> CodecError {
+        if matches!(error, CodecError::NewerVersion(_)) {
+            self.report(error.to_string());
         }
         error
     }

@@ -2,14 +2,14 @@
 //! the same indexes. Otherwise, nodes of different versions would disagree.
 //!
 //! ```text
-//! log.bin        records, each after its length (u32, little-endian)
+//! log.bin        records, each prefixed with its length (u32, little-endian)
 //! snapshot.bin   a snapshot file of the state in the middle of that log
-//! hashes.txt     an index and the hash of the state after it, a line each
+//! hashes.txt     one line per record: its index and the hash of the resulting state
 //! ```
 //!
 //! The test also writes the files of the current version again and compares them. If they differ, the contents of the
-//! log or a rule of `apply` has changed, so [`FORMAT`] must be increased. `UPDATE_GOLDEN=1` writes the files of a new
-//! version. Never change those of a released one.
+//! log or the behaviour of `apply` has changed, so [`FORMAT`] must be increased. `UPDATE_GOLDEN=1` writes the files of
+//! a new version. Never change those of a released one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -49,7 +49,7 @@ use crate::{
 const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 
 /// Fields that no node writes to its log or snapshots.
-const UNUSED: [&str; 10] = [
+const UNUSED_FIELDS: [&str; 10] = [
     "roster.internal.v1.CommandReply.log_index",
     "roster.internal.v1.Granted.own",
     // Snapshots contain shorter forms of the following fields.
@@ -64,7 +64,7 @@ const UNUSED: [&str; 10] = [
     "roster.internal.v1.SetFormat.version",
 ];
 
-/// The recorded files of one version.
+/// The golden files of one release.
 struct Recording {
     log: Vec<u8>,
     snapshot: Vec<u8>,
@@ -72,8 +72,8 @@ struct Recording {
 }
 
 impl Recording {
-    fn load(folder: &Path) -> Self {
-        let read = |name: &str| fs::read(folder.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
+    fn load(dir: &Path) -> Self {
+        let read = |name: &str| fs::read(dir.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"));
         Self {
             log: read("log.bin"),
             snapshot: read("snapshot.bin"),
@@ -81,28 +81,28 @@ impl Recording {
         }
     }
 
-    fn save(&self, folder: &Path) {
-        fs::create_dir_all(folder).unwrap();
-        fs::write(folder.join("log.bin"), &self.log).unwrap();
-        fs::write(folder.join("snapshot.bin"), &self.snapshot).unwrap();
-        fs::write(folder.join("hashes.txt"), &self.hashes).unwrap();
+    fn save(&self, dir: &Path) {
+        fs::create_dir_all(dir).unwrap();
+        fs::write(dir.join("log.bin"), &self.log).unwrap();
+        fs::write(dir.join("snapshot.bin"), &self.snapshot).unwrap();
+        fs::write(dir.join("hashes.txt"), &self.hashes).unwrap();
     }
 
-    /// Records what the current version writes.
-    fn of_this_version() -> Self {
+    /// Generates the golden files for the current version.
+    fn generate() -> Self {
         let records = records();
         let middle = records.len() / 2;
         let mut log = Vec::new();
         let mut registry = Registry::new();
         let mut hashes = String::new();
         let mut snapshot = Vec::new();
-        for (at, record) in records.iter().enumerate() {
+        for (position, record) in records.iter().enumerate() {
             let bytes = codec::record_to_bytes(record);
             log.extend(u32::try_from(bytes.len()).unwrap().to_le_bytes());
             log.extend(bytes);
             apply(&mut registry, record);
-            hashes += &line(record, registry.state());
-            if at == middle {
+            hashes += &hash_line(record, registry.state());
+            if position == middle {
                 let meta = SnapshotMeta {
                     last_log_id: Some(record.log_id),
                     last_membership: StoredMembership::new(Some(records[0].log_id), membership()),
@@ -116,10 +116,10 @@ impl Recording {
     /// Returns the log's encoded records.
     fn records(&self) -> Vec<Bytes> {
         let (mut rest, mut records) = (self.log.as_slice(), Vec::new());
-        while let Some((length, behind)) = rest.split_first_chunk() {
-            let (record, behind) = behind.split_at(u32::from_le_bytes(*length) as usize);
+        while let Some((length, tail)) = rest.split_first_chunk() {
+            let (record, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
             records.push(Bytes::copy_from_slice(record));
-            rest = behind;
+            rest = tail;
         }
         records
     }
@@ -127,7 +127,7 @@ impl Recording {
     /// Replays the whole log, and then replays the part after the snapshot on top of it.
     fn replay(&self) {
         let records = codec::records_from_bytes(self.records()).unwrap();
-        assert_eq!(replayed(Registry::new(), &records), self.hashes);
+        assert_eq!(replay_hashes(Registry::new(), &records), self.hashes);
 
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
@@ -139,7 +139,7 @@ impl Recording {
             .skip_while(|record| Some(record.log_id) <= meta.last_log_id)
             .collect();
         assert!(!rest.is_empty());
-        let hashes = replayed(Registry::from_state(state), &rest);
+        let hashes = replay_hashes(Registry::from_state(state), &rest);
         assert!(self.hashes.ends_with(&hashes), "{hashes}");
     }
 }
@@ -151,15 +151,15 @@ fn apply(registry: &mut Registry, record: &Record) {
     }
 }
 
-fn replayed(mut registry: Registry, records: &[Record]) -> String {
-    let after = |record: &Record| {
+fn replay_hashes(mut registry: Registry, records: &[Record]) -> String {
+    let apply_and_hash = |record: &Record| {
         apply(&mut registry, record);
-        line(record, registry.state())
+        hash_line(record, registry.state())
     };
-    records.iter().map(after).collect()
+    records.iter().map(apply_and_hash).collect()
 }
 
-fn line(record: &Record, state: &State) -> String {
+fn hash_line(record: &Record, state: &State) -> String {
     let mut items = Vec::new();
     for item in state.items() {
         write_item(&mut items, &item);
@@ -199,7 +199,7 @@ fn ttl(ms: u64) -> Option<prost_types::Duration> {
     Some(duration_to_proto(Duration::from_millis(ms)))
 }
 
-/// Returns an instance with all of the owner's fields.
+/// Returns an instance with every client-settable field set.
 fn instance(id: &str, incarnation: i64) -> v1::Instance {
     v1::Instance {
         key: key(id),
@@ -230,7 +230,7 @@ fn register(id: &str, incarnation: i64, hold: Hold) -> WriteRequest {
     })
 }
 
-/// Returns a Register that relies on all defaults.
+/// Returns a register request that relies on all defaults.
 fn minimal_register() -> WriteRequest {
     let key = key("minimal").map(|key| v1::InstanceKey {
         namespace: String::new(),
@@ -307,31 +307,31 @@ fn change_settings() -> WriteRequest {
 /// Returns entries with every command, every outcome and every rejection. Each entry has a time in seconds.
 #[rustfmt::skip] // one entry per line is easier to read
 fn entries() -> Vec<(u64, Vec<WriteRequest>)> {
-    let own = Hold::OwnLease(v1::OwnLease { ttl: ttl(2_500) });
+    let lease = Hold::OwnLease(v1::OwnLease { ttl: ttl(2_500) });
     let (shared, permanent) = (Hold::LeaseId, Hold::Permanent(true));
-    let mine = LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 5;
+    let chosen_id = LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 5;
     let revoke = || WriteRequest::RevokeLease(v1::RevokeLeaseRequest { lease_id: 1, ..Default::default() });
     let set_format = WriteRequest::SetFormat(internal::SetFormat { format: Format::FIRST, version: String::new() });
-    let expecting = |revision| WriteRequest::Register(v1::RegisterRequest {
+    let register_if_revision = |revision| WriteRequest::Register(v1::RegisterRequest {
         instance: Some(instance("a", 5)),
-        hold: Some(own),
+        hold: Some(lease),
         expected_mod_revision: Some(revision),
         ..Default::default()
     });
     vec![
-        (1, vec![grant(None, 60_000), grant(Some(mine), 30_000), grant(Some(mine), 30_000)]),
-        (1, vec![register("gone", 8, own), register("a", 5, own), register("a", 5, own)]),
+        (1, vec![grant(None, 60_000), grant(Some(chosen_id), 30_000), grant(Some(chosen_id), 30_000)]),
+        (1, vec![register("gone", 8, lease), register("a", 5, lease), register("a", 5, lease)]),
         (2, vec![update("a"), batch(BatchHold::LeaseId(1)), batch(BatchHold::LeaseId(1))]),
-        (2, vec![register("d", 1, permanent), register("d", 1, shared(mine))]),
-        (3, vec![deregister("gone", None, Some(2)), deregister("gone", None, None), grant(Some(mine), 30_000)]),
+        (2, vec![register("d", 1, permanent), register("d", 1, shared(chosen_id))]),
+        (3, vec![deregister("gone", None, Some(2)), deregister("gone", None, None), grant(Some(chosen_id), 30_000)]),
         // Rejections.
-        (3, vec![update("nobody"), expecting(99), register("a", 4, own), register("x", 0, shared(77))]),
-        (3, vec![grant(Some(mine), 40_000), register("x", 0, shared(3))]),
+        (3, vec![update("nobody"), register_if_revision(99), register("a", 4, lease), register("x", 0, shared(77))]),
+        (3, vec![grant(Some(chosen_id), 40_000), register("x", 0, shared(3))]),
         (4, vec![change_settings(), set_format, register("x", 0, shared(1))]),
-        (4, vec![register("e", 0, own), register("f", 0, own), grant(None, 5_000), register("g", 0, permanent)]),
+        (4, vec![register("e", 0, lease), register("f", 0, lease), grant(None, 5_000), register("g", 0, permanent)]),
         // The instances' own leases expire.
         (9, vec![revoke(), revoke()]),
-        (9, vec![expecting(0), deregister("d", Some(99), None)]),
+        (9, vec![register_if_revision(0), deregister("d", Some(99), None)]),
         (80, vec![register("a", 6, permanent), batch(BatchHold::Permanent(true)), minimal_register()]),
     ]
 }
@@ -361,7 +361,7 @@ fn records() -> Vec<Record> {
 }
 
 /// Adds the names of all fields that are set in a message.
-fn used_fields(message: &DynamicMessage, used: &mut BTreeSet<String>) {
+fn collect_used_fields(message: &DynamicMessage, used: &mut BTreeSet<String>) {
     for (field, value) in message.fields() {
         used.insert(field.full_name().to_owned());
         let values = match value {
@@ -370,21 +370,21 @@ fn used_fields(message: &DynamicMessage, used: &mut BTreeSet<String>) {
         };
         for value in values {
             if let Value::Message(inner) = value {
-                used_fields(inner, used);
+                collect_used_fields(inner, used);
             }
         }
     }
 }
 
 /// Adds the names of all fields that a message may have.
-fn known_fields(message: &MessageDescriptor, known: &mut BTreeSet<String>) {
+fn collect_declared_fields(message: &MessageDescriptor, declared: &mut BTreeSet<String>) {
     for field in message.fields() {
-        let is_new = known.insert(field.full_name().to_owned());
+        let is_new = declared.insert(field.full_name().to_owned());
         if let Kind::Message(inner) = field.kind()
             && is_new
             && !field.is_map()
         {
-            known_fields(&inner, known);
+            collect_declared_fields(&inner, declared);
         }
     }
 }
@@ -392,21 +392,21 @@ fn known_fields(message: &MessageDescriptor, known: &mut BTreeSet<String>) {
 #[test]
 fn replaying_old_recordings_reaches_same_states() {
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let own = golden.join(concat!("v", env!("CARGO_PKG_VERSION")));
-    let written = Recording::of_this_version();
+    let current_dir = golden.join(concat!("v", env!("CARGO_PKG_VERSION")));
+    let actual = Recording::generate();
     if env::var("UPDATE_GOLDEN").is_ok() {
-        written.save(&own);
+        actual.save(&current_dir);
     }
-    let recorded = Recording::load(&own);
+    let expected = Recording::load(&current_dir);
     assert!(
-        recorded.log == written.log && recorded.snapshot == written.snapshot && recorded.hashes == written.hashes,
-        "the log, the snapshots or a rule of apply has changed: increase wire::FORMAT, which is {FORMAT}"
+        expected.log == actual.log && expected.snapshot == actual.snapshot && expected.hashes == actual.hashes,
+        "the log, the snapshots or the behaviour of apply has changed: increase wire::FORMAT, which is {FORMAT}"
     );
     let mut versions = 0;
-    for folder in fs::read_dir(golden).unwrap() {
-        let folder = folder.unwrap();
-        if folder.file_name().to_string_lossy().starts_with('v') {
-            Recording::load(&folder.path()).replay();
+    for dir in fs::read_dir(golden).unwrap() {
+        let dir = dir.unwrap();
+        if dir.file_name().to_string_lossy().starts_with('v') {
+            Recording::load(&dir.path()).replay();
             versions += 1;
         }
     }
@@ -417,33 +417,36 @@ fn replaying_old_recordings_reaches_same_states() {
 fn recording_has_every_field() {
     let pool = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let message = |name: &str| pool.get_message_by_name(&format!("roster.internal.v1.{name}")).unwrap();
-    let (mut used, mut known) = (BTreeSet::new(), BTreeSet::new());
+    let (mut used, mut declared) = (BTreeSet::new(), BTreeSet::new());
     for name in ["LogRecord", "Command", "SnapshotItem", "SnapshotMeta"] {
-        known_fields(&message(name), &mut known);
+        collect_declared_fields(&message(name), &mut declared);
     }
-    let mut read = |name: &str, bytes: &[u8]| {
-        used_fields(&DynamicMessage::decode(message(name), bytes).unwrap(), &mut used);
+    let mut collect_fields = |name: &str, bytes: &[u8]| {
+        collect_used_fields(&DynamicMessage::decode(message(name), bytes).unwrap(), &mut used);
     };
     let mut registry = Registry::new();
     for record in records() {
         let bytes = codec::record_to_bytes(&record);
-        read("LogRecord", &bytes);
+        collect_fields("LogRecord", &bytes);
         if let Some(internal::log_record::Payload::Entry(entry)) = internal::LogRecord::decode(bytes).unwrap().payload {
-            entry.commands.iter().for_each(|command| read("Command", command));
+            entry
+                .commands
+                .iter()
+                .for_each(|command| collect_fields("Command", command));
         }
         apply(&mut registry, &record);
         for item in registry.state().items() {
-            read("SnapshotItem", &item_to_proto(&item).encode_to_vec());
+            collect_fields("SnapshotItem", &item_to_proto(&item).encode_to_vec());
         }
         let meta = SnapshotMeta {
             last_log_id: Some(record.log_id),
             last_membership: StoredMembership::new(Some(record.log_id), membership()),
         };
-        read("SnapshotMeta", &codec::meta_to_proto(&meta, "id").encode_to_vec());
+        collect_fields("SnapshotMeta", &codec::meta_to_proto(&meta, "id").encode_to_vec());
     }
-    let missing: Vec<_> = known
+    let missing: Vec<_> = declared
         .difference(&used)
-        .filter(|field| !UNUSED.contains(&field.as_str()))
+        .filter(|field| !UNUSED_FIELDS.contains(&field.as_str()))
         // The log contains a hash of the request id instead.
         .filter(|field| !field.ends_with("Request.request_id"))
         .collect();

@@ -22,7 +22,7 @@ use tokio_util::{
 
 use super::{
     Core, DiskSpace,
-    apply_progress::{ApplyProgress, SNAPSHOT_DEFERRED_FOR, StateAt},
+    apply_progress::{ApplyProgress, SNAPSHOT_NO_SPACE_BACKOFF, StateAt},
     codec,
     disk_space::{self, Disks},
     error::{InitializeError, ProposeError, ReadIndexError, StartError},
@@ -50,12 +50,12 @@ use crate::{
 };
 
 /// The delay before a snapshot that is still due is requested again.
-const SNAPSHOT_RETRY: Duration = Duration::from_millis(100);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The interval at which the peers' acknowledgements are stored.
-const STORE_ACKNOWLEDGED_EVERY: Duration = Duration::from_secs(1);
+const ACK_STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a leadership transfer checks whether it is complete.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum time that a shutdown waits for the users of openraft's core.
+/// The maximum time that a shutdown waits for the tasks that still call openraft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to Raft; cheap to clone. Raft stops when the last clone is dropped or [`Raft::shutdown`] is called.
@@ -67,20 +67,20 @@ pub(super) struct Inner {
     pub(super) core: Core,
     pub(super) log: Log,
     pub(super) snapshots: SnapshotStore,
-    pub(super) heard: Arc<LeaderContact>,
+    pub(super) leader_contact: Arc<LeaderContact>,
     /// Ensures that the node receives one snapshot at a time.
-    pub(super) receiving: Semaphore,
+    pub(super) snapshot_semaphore: Semaphore,
     /// Notified when this node or another member has started.
     pub(super) member_started: Arc<Notify>,
     pub(super) runtime: Handle,
     /// Cancelled when the node stops serving other nodes.
     pub(super) stopping: CancellationToken,
     /// The tasks, calls and append streams that send messages to openraft's core. A shutdown waits for them.
-    pub(super) core_users: TaskTracker,
+    pub(super) core_tasks: TaskTracker,
     pub(super) hub: Arc<Hub>,
     pub(super) disks: Arc<Disks>,
     progress: Arc<ApplyProgress>,
-    reads: mpsc::Sender<read_index::ReadIndexSender>,
+    read_sender: mpsc::Sender<read_index::ReadIndexSender>,
     read_indexes: ReadIndexes,
     leadership: watch::Receiver<Leadership>,
     format: u32,
@@ -92,17 +92,13 @@ pub(super) struct Inner {
 pub struct Committed {
     /// The entry's log index.
     pub index: LogIndex,
-    /// The results of applying the entry. The changes are missing, because they have already been published to the
-    /// watches.
+    /// The results of applying the entry. Its `changes` are empty, because they have been moved to the watch hub.
     pub applied: Applied,
 }
 
 impl Raft {
     /// Restores the state from the latest snapshot and the log, and starts Raft. `hub` receives the restored state.
     /// `peers` receives this node's identity, and the addresses of the members in the log.
-    ///
-    /// # Errors
-    /// See [`StartError`].
     pub async fn start(
         options: RaftOptions,
         log: impl LogStorage,
@@ -111,11 +107,11 @@ impl Raft {
         peers: Arc<Peers>,
     ) -> Result<Self, StartError> {
         let runtime = options.runtime.clone();
-        let starting = runtime.spawn(Self::start_on_runtime(options, Arc::new(log), snapshots, hub, peers));
-        starting.await.map_err(|_stopped| StartError::ShuttingDown)?
+        let task = runtime.spawn(Self::start_on_runtime(options, Arc::new(log), snapshots, hub, peers));
+        task.await.map_err(|_| StartError::ShuttingDown)?
     }
 
-    #[allow(clippy::too_many_lines, reason = "the parts depend on each other in this order")]
+    #[allow(clippy::too_many_lines, reason = "wires up the components in dependency order")]
     async fn start_on_runtime(
         options: RaftOptions,
         log: Arc<dyn LogStorage>,
@@ -128,51 +124,58 @@ impl Raft {
         let fatal = options.fatal.clone();
         let log = Log::new(log, fatal.clone());
         let progress = Arc::new(ApplyProgress::new(options.snapshot_after_bytes));
-        let acknowledgements = Arc::new(read_acknowledged(&log)?);
-        let machine = StateMachine::new(
+        let acknowledgements = Arc::new(load_acknowledgements(&log)?);
+        let state_machine = StateMachine::new(
             Arc::clone(&hub),
             snapshots.clone(),
             log.clone(),
             Arc::clone(&progress),
             options.format,
         );
-        let disks = Arc::new(Disks::new(options.timings.silence()));
-        let exchange = ConnectionFactory {
+        let disks = Arc::new(Disks::new(options.timings.liveness_timeout()));
+        let network = ConnectionFactory {
             node_id,
             peers: Arc::clone(&peers),
             acknowledgements: Arc::clone(&acknowledgements),
             disks: Arc::clone(&disks),
         };
-        let core = Core::new(node_id.0, options::config(&options)?, exchange, log.clone(), machine).await;
+        let core = Core::new(
+            node_id.0,
+            options::config(&options)?,
+            network,
+            log.clone(),
+            state_machine,
+        )
+        .await;
         let core = core.map_err(|error| restore_error(&fatal, &error))?;
         wait_for_members(&core).await?;
 
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
-        let (heard, departed) = LeaderContact::new();
-        let heard = Arc::new(heard);
-        let (reads, asked) = mpsc::channel(read_index::WAITING_MAX);
+        let (leader_contact, disconnects) = LeaderContact::new();
+        let leader_contact = Arc::new(leader_contact);
+        let (read_sender, read_receiver) = mpsc::channel(read_index::QUEUE_CAPACITY);
         let read_indexes = ReadIndexes {
             node_id,
             core: core.clone(),
             log: log.clone(),
             peers: Arc::clone(&peers),
             acknowledgements: Arc::clone(&acknowledgements),
-            opened: progress.opened(),
+            term_start: progress.term_start(),
         };
         let member_started = Arc::new(Notify::new());
-        let (stopping, core_users) = (CancellationToken::new(), TaskTracker::new());
-        let until_stopping =
-            |task: BoxFuture<'static, ()>| core_users.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
+        let (stopping, core_tasks) = (CancellationToken::new(), TaskTracker::new());
+        let spawn_cancellable =
+            |task: BoxFuture<'static, ()>| core_tasks.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
         let timings = options.timings;
         let tasks = [
             failover::handle_started_members(core.clone(), leadership.clone(), member_started.clone(), timings).boxed(),
-            failover::handle_closed_connections(core.clone(), heard.clone(), departed, timings).boxed(),
+            failover::handle_closed_connections(core.clone(), leader_contact.clone(), disconnects, timings).boxed(),
             take_snapshots(core.clone(), progress.clone(), snapshots.clone(), hub.clone()).boxed(),
-            disk_space::save_space(core.clone(), disks.clone(), progress.clone()).boxed(),
-            read_indexes.clone().run(asked).boxed(),
-            store_acknowledged(log.clone(), acknowledgements).boxed(),
+            disk_space::handle_low_space(core.clone(), disks.clone(), progress.clone()).boxed(),
+            read_indexes.clone().run(read_receiver).boxed(),
+            store_acknowledgements(log.clone(), acknowledgements).boxed(),
         ];
-        let mut tasks = Vec::from(tasks.map(until_stopping));
+        let mut tasks = Vec::from(tasks.map(spawn_cancellable));
         // This task outlives the core, to report why the core has stopped.
         tasks.push(tokio::spawn(leadership::track(
             core.clone(),
@@ -180,23 +183,23 @@ impl Raft {
             peers,
             leadership_sender,
             fatal,
-            (heard.clone(), timings),
+            (leader_contact.clone(), timings),
         )));
         Ok(Self(Arc::new(Inner {
             node_id,
             core,
             log,
             snapshots,
-            heard,
-            receiving: Semaphore::new(1),
+            leader_contact,
+            snapshot_semaphore: Semaphore::new(1),
             member_started,
             runtime: options.runtime,
             stopping,
-            core_users,
+            core_tasks,
             hub,
             disks,
             progress,
-            reads,
+            read_sender,
             read_indexes,
             leadership,
             format: options.format,
@@ -205,19 +208,16 @@ impl Raft {
     }
 
     /// Creates the log with the cluster's initial configuration, and requests an election. Must be called on one node
-    /// only, and only once.
-    ///
-    /// # Errors
-    /// See [`InitializeError`]. Callers may ignore `AlreadyInitialized`.
+    /// only, and only once. Callers may ignore `AlreadyInitialized`.
     pub async fn initialize(&self, members: &[Member]) -> Result<(), InitializeError> {
-        use openraft::errors::InitializeError as Refused;
+        use openraft::errors::InitializeError as OpenraftError;
         let nodes: BTreeMap<u64, NodeAddress> = members
             .iter()
             .map(|member| (member.node_id.0, codec::address_of(member)))
             .collect();
         self.0.core.initialize(nodes).await.map_err(|error| match error {
-            RaftError::APIError(Refused::NotAllowed(_)) => InitializeError::AlreadyInitialized,
-            RaftError::APIError(Refused::NotInMembers(refused)) => InitializeError::Members(refused.to_string()),
+            RaftError::APIError(OpenraftError::NotAllowed(_)) => InitializeError::AlreadyInitialized,
+            RaftError::APIError(OpenraftError::NotInMembers(error)) => InitializeError::Members(error.to_string()),
             RaftError::Fatal(_) => InitializeError::ShuttingDown,
         })?;
         self.elect_if_no_leader();
@@ -230,50 +230,47 @@ impl Raft {
         self.0.leadership.clone()
     }
 
-    /// Proposes an entry for a term that this node leads. Entries are appended in the order of the calls, not of the
-    /// polls. Dropping the future abandons the result, not the entry.
+    /// Proposes an entry for a term that this node is the leader. The entry is enqueued before this method returns, so
+    /// entries are appended in call order. Dropping the future doesn't cancel the proposal.
     pub fn propose(
         &self,
         term: Term,
         proposal: Proposal,
     ) -> impl Future<Output = Result<Committed, ProposeError>> + Send + use<> {
-        let (reply, replied) = ProposalResponder::new();
+        let (responder, receiver) = ProposalResponder::new();
         let write = self
             .0
             .core
             .write(LogEntry::new(proposal))
             .with_leader(CommittedLeader::new(term.0))
-            .responder(reply);
+            .responder(responder);
         // A single poll enqueues the entry, or has no effect if the core's queue is full. Without
         // `unconstrained`, tokio's cooperative scheduling could look like a full queue.
-        let handed_over = tokio::task::unconstrained(write.into_future()).now_or_never();
-        let handed_over = match handed_over {
+        let enqueue_result = tokio::task::unconstrained(write.into_future()).now_or_never();
+        let enqueue_result = match enqueue_result {
             Some(Ok(())) => Ok(()),
-            Some(Err(_stopped)) => Err(ProposeError::ShuttingDown),
+            Some(Err(_)) => Err(ProposeError::ShuttingDown),
             None if self.is_stopped() => Err(ProposeError::ShuttingDown),
             None => Err(ProposeError::NoQuorum),
         };
         async move {
-            handed_over?;
+            enqueue_result?;
             // openraft drops the responder only when it stops. The entry may have been appended by then.
-            replied.await.map_or(Err(ProposeError::Unknown), committed)
+            receiver.await.map_or(Err(ProposeError::Unknown), convert_write_result)
         }
     }
 
     /// Returns the read index for reads that arrived before this call. Fails unless a quorum of voters has confirmed
-    /// since then that this node leads.
-    ///
-    /// # Errors
-    /// See [`ReadIndexError`].
+    /// since then that this node is the leader.
     pub async fn read_index(&self) -> Result<LogIndex, ReadIndexError> {
-        let (answer, answered) = oneshot::channel();
-        if self.0.reads.send(answer).await.is_err() {
+        let (sender, receiver) = oneshot::channel();
+        if self.0.read_sender.send(sender).await.is_err() {
             return Err(ReadIndexError::ShuttingDown);
         }
-        answered.await.unwrap_or(Err(ReadIndexError::ShuttingDown))
+        receiver.await.unwrap_or(Err(ReadIndexError::ShuttingDown))
     }
 
-    /// Confirms `leader` if this node's latest vote is for it in `term`, and returns the last index of this node's log.
+    /// Returns this node's last log index if its latest vote is for `leader` in `term`, which confirms that leadership.
     #[must_use]
     pub fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
         if self.0.stopping.is_cancelled() {
@@ -284,31 +281,28 @@ impl Raft {
 
     /// Returns the read index for reads on a follower. The follower has confirmed this leader of `term` since the reads
     /// arrived, and reported `last` as its last log index. Asks other voters only if these two nodes aren't a quorum.
-    ///
-    /// # Errors
-    /// See [`ReadIndexError`].
     pub async fn read_index_for(
         &self,
         follower: NodeId,
         term: Term,
         last: LogIndex,
     ) -> Result<LogIndex, ReadIndexError> {
-        let _core_user = self.0.core_users.token();
+        let _guard = self.0.core_tasks.token();
         if self.0.stopping.is_cancelled() {
             return Err(ReadIndexError::ShuttingDown);
         }
-        match self.0.read_indexes.confirmed_by_follower(term, follower, last).await? {
+        match self.0.read_indexes.confirm_with_follower(term, follower, last).await? {
             Some(index) => Ok(index),
             None => self.read_index().await,
         }
     }
 
     /// Returns the time at which this leader *sent* the last message that a quorum has acknowledged. The result may be
-    /// too early, but never too late. Returns `None` if this node doesn't lead.
+    /// too early, but never too late. Returns `None` if this node isn't the leader.
     #[must_use]
     pub fn last_quorum_ack(&self) -> Option<Instant> {
         // A leader that can't store its own proposals must not act as if a quorum had acknowledged them.
-        if self.0.disks.own() == DiskSpace::Exhausted {
+        if self.0.disks.local() == DiskSpace::Exhausted {
             return None;
         }
         // Read the clock before the metrics, so that the result can only be too early.
@@ -318,8 +312,8 @@ impl Raft {
         if role_of(&metrics) != Role::Leader {
             return None;
         }
-        let alone = metrics.membership_config.voter_ids().eq([self.0.node_id.0]);
-        if alone {
+        let is_sole_voter = metrics.membership_config.voter_ids().eq([self.0.node_id.0]);
+        if is_sole_voter {
             return Some(now);
         }
         now.checked_sub(metrics.last_quorum_acked.as_ref()?.elapsed())
@@ -328,30 +322,29 @@ impl Raft {
     /// Returns how much space this node's disk has.
     #[must_use]
     pub fn disk_space(&self) -> DiskSpace {
-        self.0.disks.own()
+        self.0.disks.local()
     }
 
     /// Sets how much space this node's disk has. Must be called whenever that changes.
     pub fn set_disk_space(&self, space: DiskSpace) {
-        self.0.disks.set_own(space);
+        self.0.disks.set_local(space);
     }
 
-    /// Returns approximately the maximum space that the next snapshot will need.
+    /// Returns an approximate upper bound on the size of the next snapshot.
     #[must_use]
     pub fn next_snapshot_bytes(&self) -> u64 {
         self.0.progress.next_snapshot_bytes()
     }
 
-    /// Returns whether a quorum of the voters has space for more data, according to their reports to this node as the
-    /// leader.
+    /// Returns whether a quorum of the voters reports free disk space. Only meaningful on the leader.
     #[must_use]
     pub fn quorum_has_space(&self) -> bool {
         let disks = &self.0.disks;
         let metrics = self.0.core.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let with_space = disks.with_space(self.0.node_id, membership.voter_ids());
-        with_space.is_none_or(|with_space| is_quorum(membership, &with_space))
+        let voters_with_space = disks.voters_with_space(self.0.node_id, membership.voter_ids());
+        voters_with_space.is_none_or(|voters_with_space| is_quorum(membership, &voters_with_space))
     }
 
     /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. Without leases,
@@ -366,7 +359,7 @@ impl Raft {
     pub fn status(&self) -> RaftStatus {
         let mut status = status_of(&self.0.core.metrics().borrow_watched());
         let leadership = self.0.leadership.borrow();
-        // The metrics may still name the former leader: see `leadership::publish_if_changed`.
+        // The metrics may still report the former leader: see `leadership::publish_if_changed`.
         if leadership.term > status.term {
             (status.term, status.leader) = (leadership.term, leadership.leader);
             if status.role == Role::Leader {
@@ -383,28 +376,29 @@ impl Raft {
     }
 
     /// Waits until this node has applied the entry at `index`, and returns the state at exactly that index. Returns
-    /// `None` if the index has passed, if a snapshot skips it, or if too many callers are waiting.
+    /// `None` if a later index has already been applied, if a snapshot skips `index`, or if too many callers are
+    /// waiting.
     pub async fn state_at(&self, index: LogIndex) -> Option<State> {
         let view = || {
             let view = self.0.hub.view();
             (view.applied, view.state.clone())
         };
         match self.0.progress.state_at(index, view) {
-            StateAt::Known(state) => state.map(|state| *state),
-            StateAt::Awaited(state) => state.await.ok(),
+            StateAt::Ready(state) => state.map(|state| *state),
+            StateAt::Pending(state) => state.await.ok(),
         }
     }
 
-    /// Transfers leadership to the best successor, if this node leads and another voter responds. Returns whether
-    /// another node leads within `timeout`.
+    /// Transfers leadership to the best successor, if this node is the leader and another voter responds. Returns
+    /// whether another node is the leader within `timeout`.
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
-        let Some(to) = leadership::successor(&self.0.core, &self.0.disks) else {
+        let Some(target) = leadership::successor(&self.0.core, &self.0.disks) else {
             return false;
         };
-        if self.0.core.trigger().transfer_leader(to).await.is_err() {
+        if self.0.core.trigger().transfer_leader(target).await.is_err() {
             return false;
         }
-        let handed_over = async {
+        let wait_for_new_leader = async {
             loop {
                 let leader = self.0.core.metrics().borrow_watched().current_leader;
                 if leader.is_some_and(|leader| leader != self.0.node_id.0) {
@@ -413,7 +407,7 @@ impl Raft {
                 tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(timeout, handed_over).await.is_ok()
+        tokio::time::timeout(timeout, wait_for_new_leader).await.is_ok()
     }
 
     /// Starts a snapshot, unless one is being built.
@@ -426,7 +420,7 @@ impl Raft {
             .trigger()
             .snapshot()
             .await
-            .map_err(|_stopped| ProposeError::ShuttingDown)
+            .map_err(|_| ProposeError::ShuttingDown)
     }
 
     /// Returns a receiver for the error after which the process must exit. See [`RaftOptions::fatal`].
@@ -446,9 +440,9 @@ impl Raft {
     pub async fn shutdown(&self) {
         // Stop the core's users first: openraft logs an error if a message arrives after its core has stopped.
         self.0.stopping.cancel();
-        self.0.core_users.close();
-        // If one of them doesn't stop in time, the only consequence is that logged error.
-        let _in_time = tokio::time::timeout(DRAIN_TIMEOUT, self.0.core_users.wait()).await;
+        self.0.core_tasks.close();
+        // A timeout is harmless: at worst, openraft logs that error.
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.0.core_tasks.wait()).await;
         if self.0.core.shutdown().await.is_err() {
             tracing::warn!("raft did not shut down cleanly");
         }
@@ -456,7 +450,7 @@ impl Raft {
         for task in tasks {
             task.abort();
             // The task has either finished or been aborted.
-            let _ended = task.await;
+            let _ = task.await;
         }
     }
 
@@ -465,11 +459,11 @@ impl Raft {
     }
 }
 
-fn committed(result: ClientWriteResult<TypeConfig>) -> Result<Committed, ProposeError> {
+fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<Committed, ProposeError> {
     match result {
-        Ok(written) => Ok(Committed {
-            index: LogIndex(written.log_id.index()),
-            applied: written.data,
+        Ok(response) => Ok(Committed {
+            index: LogIndex(response.log_id.index()),
+            applied: response.data,
         }),
         // Only this variant means that nothing was appended. A discarded entry may still be committed.
         Err(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, reason, .. })) => Err(match reason {
@@ -487,7 +481,6 @@ fn committed(result: ClientWriteResult<TypeConfig>) -> Result<Committed, Propose
     }
 }
 
-/// Returns the error for a log or snapshot that can't be restored.
 fn restore_error(fatal: &Fatal, error: &impl ToString) -> StartError {
     match fatal.reason() {
         Some(reason) => StartError::Fatal(reason),
@@ -495,15 +488,15 @@ fn restore_error(fatal: &Fatal, error: &impl ToString) -> StartError {
     }
 }
 
-/// Waits until the metrics, from which the members are read, contain the configuration in the log.
+/// Waits until openraft's metrics reflect the membership in the log, because [`Raft::members`] reads the metrics.
 async fn wait_for_members(core: &Core) -> Result<(), StartError> {
-    let configured = core
+    let membership_log_id = core
         .with_raft_state(|state| *state.membership_state.effective().log_id())
         .await;
-    let configured = configured.map_err(|_stopped| StartError::ShuttingDown)?;
+    let membership_log_id = membership_log_id.map_err(|_| StartError::ShuttingDown)?;
     let mut metrics = core.metrics();
-    while *metrics.borrow_and_update().membership_config.log_id() != configured {
-        metrics.changed().await.map_err(|_stopped| StartError::ShuttingDown)?;
+    while *metrics.borrow_and_update().membership_config.log_id() != membership_log_id {
+        metrics.changed().await.map_err(|_| StartError::ShuttingDown)?;
     }
     Ok(())
 }
@@ -512,71 +505,69 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
 /// builds a snapshot, so this task repeats the request as long as a snapshot is due.
 async fn take_snapshots(core: Core, progress: Arc<ApplyProgress>, snapshots: SnapshotStore, hub: Arc<Hub>) {
     let mut deferred = false;
-    let mut encoded = None;
+    let mut size_cache = None;
     loop {
         progress.snapshot_due().await;
-        let estimated = progress.next_snapshot_bytes();
+        let estimated_bytes = progress.next_snapshot_bytes();
         let (store, hub) = (snapshots.clone(), Arc::clone(&hub));
-        let measuring = blocking::run(move || {
-            let shortage = space_shortage(&store, estimated, &hub.view().state, &mut encoded);
-            (shortage, encoded)
+        let task = blocking::run(move || {
+            let shortage = space_shortage(&store, estimated_bytes, &hub.view().state, &mut size_cache);
+            (shortage, size_cache)
         });
-        let Ok((shortage, measured)) = measuring.await else {
+        let Ok((shortage, updated_cache)) = task.await else {
             return;
         };
-        encoded = measured;
+        size_cache = updated_cache;
         if let Some((free_bytes, needed_bytes)) = shortage {
             if !std::mem::replace(&mut deferred, true) {
                 tracing::warn!(free_bytes, needed_bytes, "snapshot deferred: not enough disk space");
             }
-            tokio::time::sleep(SNAPSHOT_DEFERRED_FOR).await;
+            tokio::time::sleep(SNAPSHOT_NO_SPACE_BACKOFF).await;
             continue;
         }
         deferred = false;
         if core.trigger().snapshot().await.is_err() {
             return;
         }
-        tokio::time::sleep(SNAPSHOT_RETRY).await;
+        tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
     }
 }
 
-/// Returns the free and the needed bytes if the disk has no space for a snapshot of `state`. Blocks.
+/// Returns the free and the needed bytes if the disk has no space for a snapshot of `state`. Performs blocking I/O.
 ///
-/// `estimated` is an upper bound of the snapshot's size. `encoded` caches the real size, because encoding a
+/// `estimated_bytes` is an upper bound of the snapshot's size. `size_cache` caches the real size, because encoding a
 /// large state takes seconds.
 fn space_shortage(
     store: &SnapshotStore,
-    estimated: u64,
+    estimated_bytes: u64,
     state: &State,
-    encoded: &mut Option<((Revision, u64), u64)>,
+    size_cache: &mut Option<((Revision, u64), u64)>,
 ) -> Option<(u64, u64)> {
-    let needed = estimated.saturating_add(SNAPSHOT_HEADROOM_BYTES);
+    let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
     store.shortage(needed)?;
     // After many removals, the state is much smaller than the last snapshot.
     // It also shrinks without a new revision when remembered request ids expire.
-    let version = (state.revision(), state.remembered_bytes() >> 20);
-    let known = encoded.filter(|(measured, _)| *measured == version);
-    let (_, bytes) = *encoded.insert(known.unwrap_or_else(|| (version, snapshot::encoded_bytes(state))));
+    let cache_key = (state.revision(), state.remembered_bytes() >> 20);
+    let cached = size_cache.filter(|(key, _)| *key == cache_key);
+    let (_, bytes) = *size_cache.insert(cached.unwrap_or_else(|| (cache_key, snapshot::encoded_bytes(state))));
     let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
     store.shortage(needed).map(|free| (free, needed))
 }
 
-/// Restores what [`store_acknowledged`] stored.
-fn read_acknowledged(log: &Log) -> Result<Acknowledgements, StartError> {
-    let stored = log.acknowledged();
-    let read = stored.map_or_else(
+fn load_acknowledgements(log: &Log) -> Result<Acknowledgements, StartError> {
+    let stored = log.stored_acknowledgements();
+    let result = stored.map_or_else(
         || Ok(Acknowledgements::default()),
         |bytes| Acknowledgements::from_bytes(&bytes),
     );
-    read.map_err(|error| StartError::Restore(error.to_string()))
+    result.map_err(|error| StartError::Restore(error.to_string()))
 }
 
-/// Stores the peers' acknowledgements periodically.
-async fn store_acknowledged(log: Log, acknowledgements: Arc<Acknowledgements>) {
+async fn store_acknowledgements(log: Log, acknowledgements: Arc<Acknowledgements>) {
     loop {
-        tokio::time::sleep(STORE_ACKNOWLEDGED_EVERY).await;
-        if let Some(bytes) = acknowledgements.to_store() {
-            log.store_acknowledged(bytes);
+        tokio::time::sleep(ACK_STORE_INTERVAL).await;
+        if let Some(bytes) = acknowledgements.encode_if_changed() {
+            log.store_acknowledgements(bytes);
         }
     }
 }

@@ -18,7 +18,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 
 use super::{
-    codec::{self, Malformed},
+    codec::{self, CodecError},
     fatal::Fatal,
     tail::Tail,
     types::{LogId, Record, TypeConfig, Vote},
@@ -30,17 +30,17 @@ use crate::{
     wire::internal,
 };
 
-/// The maximum encoded size of the records that one read returns. A larger record is returned alone. This also limits
+/// The maximum encoded size of the records that one read returns. A single record may exceed it. This also limits
 /// the size of an append to a follower.
 const READ_MAX_BYTES: usize = 2 << 20;
 
-/// The log and the vote. Clones share them.
+/// A handle to the Raft log and the stored vote; cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     tail: Arc<Mutex<Tail>>,
     /// The latest vote of this node. It is set before the vote is stored, and so before any other node can learn of it.
-    cast: Arc<Mutex<Option<Vote>>>,
+    latest_vote: Arc<Mutex<Option<Vote>>>,
     /// Receives an error if a newer version wrote the log.
     pub(super) fatal: Fatal,
 }
@@ -50,43 +50,42 @@ impl Log {
         Self {
             store,
             tail: Arc::default(),
-            cast: Arc::default(),
+            latest_vote: Arc::default(),
             fatal,
         }
     }
 
-    /// Returns this node's latest vote. No other node can learn of a vote before this method returns it.
+    /// Returns this node's latest vote. A vote is visible here before it is sent to any other node.
     pub(super) fn latest_vote(&self) -> Option<Vote> {
-        *self.cast.lock()
+        *self.latest_vote.lock()
     }
 
     /// Returns the last index, even if a snapshot has replaced the whole log.
     pub(super) fn last_index(&self) -> LogIndex {
-        let purged = || self.marked_log_id(Marker::Purged).ok()??.index().into();
+        let purged = || self.marker_log_id(Marker::Purged).ok()??.index().into();
         LogIndex(self.store.bounds().1.or_else(purged).unwrap_or_default())
     }
 
-    /// Returns what was stored with [`Log::store_acknowledged`].
-    pub(super) fn acknowledged(&self) -> Option<Bytes> {
+    pub(super) fn stored_acknowledgements(&self) -> Option<Bytes> {
         self.marker(Marker::Acknowledged)
     }
 
     /// Stores the peers' acknowledgements with the next write that is synced.
-    pub(super) fn store_acknowledged(&self, bytes: Bytes) {
+    pub(super) fn store_acknowledgements(&self, bytes: Bytes) {
         self.store.set_marker(Marker::Acknowledged, bytes, None);
     }
 
     /// Waits until all earlier writes are durable.
     pub(super) async fn sync(&self) -> io::Result<()> {
-        let (done, synced) = oneshot::channel();
-        self.store.append(Vec::new(), send_result(done));
-        wait_until_written(synced).await
+        let (sender, receiver) = oneshot::channel();
+        self.store.append(Vec::new(), send_result(sender));
+        wait_until_written(receiver).await
     }
 
     async fn set_marker_durably(&self, marker: Marker, bytes: Bytes) -> io::Result<()> {
-        let (done, synced) = oneshot::channel();
-        self.store.set_marker(marker, bytes, Some(send_result(done)));
-        wait_until_written(synced).await
+        let (sender, receiver) = oneshot::channel();
+        self.store.set_marker(marker, bytes, Some(send_result(sender)));
+        wait_until_written(receiver).await
     }
 
     /// Returns a marker's value. An empty value means that the marker is unset.
@@ -94,19 +93,19 @@ impl Log {
         self.store.marker(marker).filter(|bytes| !bytes.is_empty())
     }
 
-    fn marked_log_id(&self, marker: Marker) -> io::Result<Option<LogId>> {
+    fn marker_log_id(&self, marker: Marker) -> io::Result<Option<LogId>> {
         let Some(bytes) = self.marker(marker) else {
             return Ok(None);
         };
-        let id = internal::PeerLog::decode(bytes).map_err(Malformed::from)?;
-        Ok(codec::some_log_id(id.log_id.as_ref())?)
+        let id = internal::PeerLog::decode(bytes).map_err(CodecError::from)?;
+        Ok(codec::optional_log_id_from_proto(id.log_id.as_ref())?)
     }
 
     fn vote(&self) -> io::Result<Option<Vote>> {
         let Some(bytes) = self.marker(Marker::Vote) else {
             return Ok(None);
         };
-        let vote = internal::Vote::decode(bytes).map_err(Malformed::from)?;
+        let vote = internal::Vote::decode(bytes).map_err(CodecError::from)?;
         Ok(Some(codec::vote_from_proto(Some(&vote))?))
     }
 
@@ -125,26 +124,29 @@ impl Log {
         }
     }
 
-    /// Starts [`Log::read`] on a blocking thread immediately. Reading waits for the disk, and
-    /// decoding takes as long as applying.
+    /// Starts [`Log::read`] on a blocking thread immediately. The read blocks on the disk, and decoding is about as
+    /// expensive as applying.
     fn read_in_background(&self, start: u64, end: u64) -> BoxFuture<'static, io::Result<Vec<Record>>> {
         let log = self.clone();
-        let reading = blocking::spawn(move || {
+        let task = blocking::spawn(move || {
             let records = log.store.read(start..end, READ_MAX_BYTES).map_err(io::Error::other)?;
             log.decode(start, records)
         });
-        Box::pin(async move { reading.await.map_err(io::Error::other)? })
+        Box::pin(async move { task.await.map_err(io::Error::other)? })
     }
 
     /// Decodes stored records. They must be consecutive and begin at `start`.
     fn decode(&self, start: u64, stored: Vec<storage::Record>) -> io::Result<Vec<Record>> {
-        let places: Vec<u64> = stored.iter().map(|record| record.index).collect();
+        let stored_indexes: Vec<u64> = stored.iter().map(|record| record.index).collect();
         let records = codec::records_from_bytes(stored.into_iter().map(|record| record.bytes));
-        let records = records.map_err(|error| self.fatal.check(error))?;
-        for ((index, place), record) in (start..).zip(places).zip(&records) {
-            if place != index || record.log_id.index() != index {
-                let problem = format!("found record {} at index {place}, expected {index}", record.log_id);
-                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+        let records = records.map_err(|error| self.fatal.report_if_newer_version(error))?;
+        for ((index, stored_index), record) in (start..).zip(stored_indexes).zip(&records) {
+            if stored_index != index || record.log_id.index() != index {
+                let message = format!(
+                    "found record {} at index {stored_index}, expected {index}",
+                    record.log_id
+                );
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }
         Ok(records)
@@ -153,8 +155,8 @@ impl Log {
     /// Returns the id of a record, even if a newer version wrote the record.
     async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         let store = self.store.clone();
-        let reading = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES));
-        let records = reading.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        let task = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES));
+        let records = task.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
         let id = records.first().map(|record| codec::record_id(&record.bytes));
         Ok(id.transpose()?)
     }
@@ -186,11 +188,11 @@ impl Log {
 /// of the very first id is empty, too.
 fn encode_marker(id: Option<&LogId>) -> Bytes {
     let Some(id) = id else { return Bytes::new() };
-    let marked = internal::PeerLog {
+    let message = internal::PeerLog {
         node_id: 0,
         log_id: Some(codec::log_id_to_proto(id)),
     };
-    marked.encode_to_vec().into()
+    message.encode_to_vec().into()
 }
 
 impl RaftLogReader<TypeConfig> for Log {
@@ -199,17 +201,17 @@ impl RaftLogReader<TypeConfig> for Log {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (mut start, end) = self.clamp(&range);
-        let mut all = Vec::new();
+        let mut records = Vec::new();
         while start < end {
-            let read = self.read(start, end).await?;
-            if read.is_empty() {
+            let chunk = self.read(start, end).await?;
+            if chunk.is_empty() {
                 // The log was truncated after the range was determined.
                 break;
             }
-            start += read.len() as u64;
-            all.extend(read);
+            start += chunk.len() as u64;
+            records.extend(chunk);
         }
-        Ok(all)
+        Ok(records)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Record>> {
@@ -225,28 +227,28 @@ impl RaftLogReader<TypeConfig> for Log {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Apply reads all committed records, which may be the whole log. Read them in chunks, each while the previous
-        // one is being applied.
+        // The state machine reads all committed records, which may be the whole log. Read them in chunks, each while
+        // the previous one is being applied.
         let (start, end) = self.clamp(&range);
-        let ahead = ReadAhead {
+        let reader = ReadAhead {
             log: self.clone(),
-            read: Vec::new().into_iter(),
+            buffer: Vec::new().into_iter(),
             next_chunk: None,
             next: start,
             end,
         };
-        futures_util::stream::try_unfold(ahead, |mut ahead| async move {
-            if ahead.read.len() == 0 && ahead.next < ahead.end {
-                ahead.read = ahead.piece().await?.into_iter();
+        futures_util::stream::try_unfold(reader, |mut reader| async move {
+            if reader.buffer.len() == 0 && reader.next < reader.end {
+                reader.buffer = reader.read_chunk().await?.into_iter();
             }
-            Ok(ahead.read.next().map(|record| (record, ahead)))
+            Ok(reader.buffer.next().map(|record| (record, reader)))
         })
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         let stored = self.vote()?;
-        let mut cast = self.cast.lock();
-        *cast = cast.or(stored);
+        let mut latest_vote = self.latest_vote.lock();
+        *latest_vote = latest_vote.or(stored);
         Ok(stored)
     }
 }
@@ -254,7 +256,7 @@ impl RaftLogReader<TypeConfig> for Log {
 /// Reads a range in chunks, one chunk ahead of the consumer.
 struct ReadAhead {
     log: Log,
-    read: std::vec::IntoIter<Record>,
+    buffer: std::vec::IntoIter<Record>,
     /// The chunk that begins at `next`, while it is being read and decoded.
     next_chunk: Option<BoxFuture<'static, io::Result<Vec<Record>>>>,
     next: u64,
@@ -263,32 +265,32 @@ struct ReadAhead {
 
 impl ReadAhead {
     /// Returns the next chunk, and starts to read the one after it.
-    async fn piece(&mut self) -> io::Result<Vec<Record>> {
-        let piece = match self.next_chunk.take() {
-            Some(coming) => coming.await?,
+    async fn read_chunk(&mut self) -> io::Result<Vec<Record>> {
+        let chunk = match self.next_chunk.take() {
+            Some(prefetch) => prefetch.await?,
             None => self.log.read(self.next, self.end).await?,
         };
-        self.next += piece.len() as u64;
-        if piece.is_empty() {
+        self.next += chunk.len() as u64;
+        if chunk.is_empty() {
             self.end = self.next;
         } else if self.next < self.end {
             self.next_chunk = Some(self.log.read_in_background(self.next, self.end));
         }
-        Ok(piece)
+        Ok(chunk)
     }
 }
 
 /// Returns a callback that sends the result of a write. The receiver is dropped only if the whole node stops.
-fn send_result(done: oneshot::Sender<Result<(), StorageError>>) -> Done {
-    Box::new(move |outcome| {
-        let _left = done.send(outcome);
+fn send_result(sender: oneshot::Sender<Result<(), StorageError>>) -> Done {
+    Box::new(move |result| {
+        let _ = sender.send(result);
     })
 }
 
-async fn wait_until_written(synced: oneshot::Receiver<Result<(), StorageError>>) -> io::Result<()> {
-    match synced.await {
-        Ok(outcome) => outcome.map_err(io::Error::other),
-        Err(_writer_gone) => Err(io::Error::other("the log writer has stopped")),
+async fn wait_until_written(receiver: oneshot::Receiver<Result<(), StorageError>>) -> io::Result<()> {
+    match receiver.await {
+        Ok(result) => result.map_err(io::Error::other),
+        Err(_) => Err(io::Error::other("the log writer has stopped")),
     }
 }
 
@@ -296,7 +298,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let last_purged_log_id = self.marked_log_id(Marker::Purged)?;
+        let last_purged_log_id = self.marker_log_id(Marker::Purged)?;
         let last_log_id = match self.store.bounds().1 {
             // A newer version may have written the last record, so decode only its id.
             Some(last) => self.id_at(last).await?,
@@ -313,7 +315,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        *self.cast.lock() = Some(*vote);
+        *self.latest_vote.lock() = Some(*vote);
         let bytes: Bytes = codec::vote_to_proto(vote).encode_to_vec().into();
         self.set_marker_durably(Marker::Vote, bytes).await
     }
@@ -327,7 +329,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        self.marked_log_id(Marker::Committed)
+        self.marker_log_id(Marker::Committed)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -342,7 +344,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             let index = entry.log_id.index();
             records.push(storage::Record { index, bytes });
         }
-        let done = move |outcome: Result<(), StorageError>| callback.io_completed(outcome.map_err(io::Error::other));
+        let done = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io::Error::other));
         self.store.append(records, Box::new(done));
         let mut tail = self.tail();
         for (record, bytes) in decoded {

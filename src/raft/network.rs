@@ -43,25 +43,24 @@ use crate::{
     wire::internal::{self, SnapshotChunk, SnapshotHead, peer_client::PeerClient, snapshot_chunk::Chunk},
 };
 
-/// The maximum time until the other node accepts a stream of appends.
-const OPEN_MAX: Duration = Duration::from_secs(2);
+/// The timeout for opening an append stream.
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum time for sending and installing a snapshot.
-const SNAPSHOT_MAX: Duration = Duration::from_secs(30 * 60);
-/// The size of a snapshot's chunks.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHUNK_BYTES: usize = 1 << 20;
 /// The maximum number of chunks that wait to be sent.
-const CHUNKS_WAITING_MAX: usize = 2;
-/// The pause before retrying to send a snapshot to a node without disk space.
-const NO_SNAPSHOT_PAUSE: Duration = Duration::from_secs(10);
-/// The delays before an unreachable node is tried again. The last one repeats.
+const CHUNK_QUEUE_CAPACITY: usize = 2;
+/// The delay before resending a snapshot to a node without disk space.
+const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
+/// The delays before an unreachable node is retried. The last one repeats.
 const BACKOFF: [Duration; 3] = [
     Duration::from_millis(50),
     Duration::from_millis(100),
     Duration::from_millis(200),
 ];
 
-type Rpc<T> = Result<T, RPCError<TypeConfig>>;
-type Appended = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Creates the connections to other nodes.
 pub(super) struct ConnectionFactory {
@@ -148,81 +147,80 @@ impl RaftConnection {
         request: VoteRequest<TypeConfig>,
         pre_vote: bool,
         option: RPCOption,
-    ) -> Rpc<VoteResponse<TypeConfig>> {
-        let sent = internal::VoteRequest {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
+        let message = internal::VoteRequest {
             vote: Some(codec::vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(codec::log_id_to_proto),
             pre_vote,
             leader_transfer: request.leadership_transfer,
         };
-        let (mut client, sent) = self.prepare(ConnectionClass::Control, sent)?;
-        let held = self.acknowledgements.held_by(self.target);
-        let answer = tokio::time::timeout(option.hard_ttl(), client.vote(sent)).await;
-        let answer = answer.map_err(|_elapsed| self.timeout(RPCTypes::Vote, option.hard_ttl()))?;
-        let answer = answer.map_err(|status| rpc_error(&status))?.into_inner();
-        let last =
-            codec::some_log_id(answer.last_log_id.as_ref()).map_err(|malformed| NetworkError::new(&malformed))?;
-        let vote = codec::vote_from_proto(answer.vote.as_ref()).map_err(|malformed| NetworkError::new(&malformed))?;
-        if !Acknowledgements::is_plausible(self.target, held, last) {
+        let (mut client, message) = self.prepare(ConnectionClass::Control, message)?;
+        let committed_ack = self.acknowledgements.committed_ack(self.target);
+        let response = tokio::time::timeout(option.hard_ttl(), client.vote(message)).await;
+        let response = response.map_err(|_elapsed| self.timeout(RPCTypes::Vote, option.hard_ttl()))?;
+        let response = response.map_err(|status| rpc_error(&status))?.into_inner();
+        let last = codec::optional_log_id_from_proto(response.last_log_id.as_ref())
+            .map_err(|error| NetworkError::new(&error))?;
+        let vote = codec::vote_from_proto(response.vote.as_ref()).map_err(|error| NetworkError::new(&error))?;
+        if !Acknowledgements::verify_voter_log(self.target, committed_ack, last) {
             return Err(Unreachable::from_string(format!("node {} lost acknowledged log entries", self.target)).into());
         }
-        Ok(VoteResponse::new(vote, last, answer.granted))
+        Ok(VoteResponse::new(vote, last, response.granted))
     }
 
     async fn append<'s>(
         &self,
         mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    ) -> Rpc<BoxStream<'s, Appended>> {
+    ) -> RpcResult<BoxStream<'s, AppendResult>> {
         // After a failure, openraft delays its next request, not the next stream. So wait for the first request before
-        // connecting. Otherwise, a node that refuses connections would be tried again without a delay.
+        // connecting. Otherwise, a node that refuses connections would be retried without a delay.
         let Some(first) = input.next().await else {
             return Ok(Box::pin(stream::empty()));
         };
         let input = commit_notice::merge_notices(stream::iter([first]).chain(input));
         self.check_quarantine()?;
-        let known = Arc::clone(&self.acknowledgements);
+        let acks = Arc::clone(&self.acknowledgements);
         // All requests of a stream belong to one term. Responses may arrive after that term has ended.
         let term = Arc::new(AtomicU64::new(0));
-        let sent_in = Arc::clone(&term);
+        let request_term = Arc::clone(&term);
         let requests = input.map(move |request| {
-            sent_in.store(request.vote.leader_id.term, Ordering::Relaxed);
-            known.record_leadership(request.vote.leader_id.term, request.leader_commit);
+            request_term.store(request.vote.leader_id.term, Ordering::Relaxed);
+            acks.record_leadership(request.vote.leader_id.term, request.leader_commit);
             codec::append_request_to_proto(&request)
         });
         let (mut client, requests) = self.prepare(self.class, requests)?;
-        let answers = tokio::time::timeout(OPEN_MAX, client.append(requests)).await;
-        let answers = answers.map_err(|_elapsed| self.timeout(RPCTypes::AppendEntries, OPEN_MAX))?;
-        let (known, disks, target) = (Arc::clone(&self.acknowledgements), Arc::clone(&self.disks), self.target);
-        let answers = answers
+        let responses = tokio::time::timeout(STREAM_OPEN_TIMEOUT, client.append(requests)).await;
+        let responses = responses.map_err(|_elapsed| self.timeout(RPCTypes::AppendEntries, STREAM_OPEN_TIMEOUT))?;
+        let (acks, disks, target) = (Arc::clone(&self.acknowledgements), Arc::clone(&self.disks), self.target);
+        let responses = responses
             .map_err(|status| rpc_error(&status))?
             .into_inner()
-            .map(move |answer| {
+            .map(move |response| {
                 let term = term.load(Ordering::Relaxed);
-                let answer = answer.map_err(|status| match status.code() {
+                let response = response.map_err(|status| match status.code() {
                     Code::ResourceExhausted => {
                         disks.record(term, target, DiskSpace::Exhausted);
                         rpc_error(&status)
                     }
                     _ => NetworkError::new(&status).into(),
                 })?;
-                let space = if answer.disk_full {
+                let space = if response.disk_full {
                     DiskSpace::Full
                 } else {
                     DiskSpace::Enough
                 };
                 disks.record(term, target, space);
-                let appended =
-                    codec::append_response_from_proto(&answer).map_err(|malformed| NetworkError::new(&malformed))?;
-                match &appended {
-                    Ok(Some(matched)) => known.acknowledged(target, term, *matched),
-                    Err(StreamAppendError::Conflict(at)) if known.report_conflict(target, term, *at) => {
+                let result = codec::append_response_from_proto(&response).map_err(|error| NetworkError::new(&error))?;
+                match &result {
+                    Ok(Some(matched)) => acks.record_ack(target, term, *matched),
+                    Err(StreamAppendError::Conflict(conflict)) if acks.report_conflict(target, term, *conflict) => {
                         return Err(Unreachable::from_string(format!("node {target} is quarantined")).into());
                     }
                     Ok(None) | Err(_) => {}
                 }
-                Ok(appended)
+                Ok(result)
             });
-        Ok(Box::pin(answers))
+        Ok(Box::pin(responses))
     }
 }
 
@@ -233,20 +231,24 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
-        let one = async {
-            let mut answers = self.append(stream::iter([request])).await?;
-            answers
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+        let call = async {
+            let mut responses = self.append(stream::iter([request])).await?;
+            responses
                 .next()
                 .await
-                .unwrap_or_else(|| Err(NetworkError::from_string("append stream ended without a response").into()))
+                .unwrap_or_else(|| Err(NetworkError::from_string("append stream closed without a response").into()))
         };
-        let answer = tokio::time::timeout(option.hard_ttl(), one).await;
-        let answer = answer.map_err(|_elapsed| self.timeout(RPCTypes::AppendEntries, option.hard_ttl()))?;
-        answer.map(AppendEntriesResponse::from)
+        let response = tokio::time::timeout(option.hard_ttl(), call).await;
+        let response = response.map_err(|_elapsed| self.timeout(RPCTypes::AppendEntries, option.hard_ttl()))?;
+        response.map(AppendEntriesResponse::from)
     }
 
-    fn stream_append<'s, S>(&'s mut self, input: S, _option: RPCOption) -> BoxFuture<'s, Rpc<BoxStream<'s, Appended>>>
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, AppendResult>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -255,11 +257,19 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
         Box::pin(self.append(input))
     }
 
-    async fn vote(&mut self, request: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(request, false, option).await
     }
 
-    async fn pre_vote(&mut self, request: VoteRequest<TypeConfig>, option: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(request, true, option).await
     }
 
@@ -271,34 +281,34 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.check_quarantine()?;
-        let (chunks, outbound) = mpsc::channel(CHUNKS_WAITING_MAX);
+        let (chunks, outbound) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
         let (mut client, request) = self.prepare(ConnectionClass::Snapshot, ReceiverStream::new(outbound))?;
         // This task exits after the last chunk, or is aborted when this function returns.
-        let reading = AbortOnDropHandle::new(tokio::spawn(send_chunks(vote, snapshot, chunks)));
+        let read_task = AbortOnDropHandle::new(tokio::spawn(send_chunks(vote, snapshot, chunks)));
         tokio::pin!(cancel);
         tokio::select! {
             closed = &mut cancel => Err(closed.into()),
-            answer = tokio::time::timeout(SNAPSHOT_MAX, client.install_snapshot(request)) => {
-                let answer = answer.map_err(|_elapsed| self.timeout(RPCTypes::InstallSnapshot, SNAPSHOT_MAX))?;
-                let answer = match answer {
-                    Ok(answer) => answer.into_inner(),
+            response = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.install_snapshot(request)) => {
+                let response = response.map_err(|_elapsed| self.timeout(RPCTypes::InstallSnapshot, SNAPSHOT_TIMEOUT))?;
+                let response = match response {
+                    Ok(response) => response.into_inner(),
                     Err(status) => {
-                        let cause = reading.await.ok().and_then(Result::err);
-                        // An unreachable node is tried again continuously, and its status already shows the problem.
+                        let cause = read_task.await.ok().and_then(Result::err);
+                        // An unreachable node is retried continuously, and its status already shows the problem.
                         if status.code() != Code::Unavailable {
                             tracing::warn!(node = self.target.0, %status, ?cause, "cannot send snapshot");
                         }
                         if status.code() == Code::ResourceExhausted {
                             tokio::select! {
                                 closed = &mut cancel => return Err(closed.into()),
-                                () = tokio::time::sleep(NO_SNAPSHOT_PAUSE) => {}
+                                () = tokio::time::sleep(SNAPSHOT_DISK_FULL_BACKOFF) => {}
                             }
                         }
                         return Err(rpc_error(&status).into());
                     }
                 };
-                let vote = codec::vote_from_proto(answer.vote.as_ref());
-                Ok(SnapshotResponse::new(vote.map_err(|malformed| NetworkError::new(&malformed))?))
+                let vote = codec::vote_from_proto(response.vote.as_ref());
+                Ok(SnapshotResponse::new(vote.map_err(|error| NetworkError::new(&error))?))
             }
         }
     }
@@ -307,19 +317,21 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
-        let (mut client, sent) = self.prepare(ConnectionClass::Control, codec::transfer_to_proto(&request))?;
-        let answer = tokio::time::timeout(option.hard_ttl(), client.transfer_leader(sent)).await;
-        let answer = answer.map_err(|_elapsed| self.timeout(RPCTypes::TransferLeader, option.hard_ttl()))?;
-        Ok(if answer.map_err(|status| rpc_error(&status))?.into_inner().accepted {
-            Ok(())
-        } else {
-            // The other node doesn't give a reason. Either its log or its vote isn't what this leader expects.
-            Err(TransferLeaderError::LogNotFlushed {
-                expected: request.last_log_id().copied(),
-                actual: None,
-            })
-        })
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
+        let (mut client, message) = self.prepare(ConnectionClass::Control, codec::transfer_to_proto(&request))?;
+        let response = tokio::time::timeout(option.hard_ttl(), client.transfer_leader(message)).await;
+        let response = response.map_err(|_elapsed| self.timeout(RPCTypes::TransferLeader, option.hard_ttl()))?;
+        Ok(
+            if response.map_err(|status| rpc_error(&status))?.into_inner().accepted {
+                Ok(())
+            } else {
+                // The other node doesn't give a reason. Either its log or its vote isn't what this leader expects.
+                Err(TransferLeaderError::LogNotFlushed {
+                    expected: request.last_log_id().copied(),
+                    actual: None,
+                })
+            },
+        )
     }
 
     fn backoff(&self) -> Option<Backoff> {
@@ -339,22 +351,22 @@ async fn send_chunks(vote: Vote, snapshot: Snapshot, chunks: mpsc::Sender<Snapsh
     };
     let mut open = send(Chunk::Head(head)).await.is_ok();
     while open {
-        let reading = blocking::run(move || read_chunk(&mut file).map(|piece| (file, piece)));
-        let piece;
-        (file, piece) = reading.await.map_err(io::Error::other)??;
-        if piece.is_empty() {
+        let read_task = blocking::run(move || read_chunk(&mut file).map(|chunk| (file, chunk)));
+        let chunk;
+        (file, chunk) = read_task.await.map_err(io::Error::other)??;
+        if chunk.is_empty() {
             break;
         }
-        open = send(Chunk::Data(piece)).await.is_ok();
+        open = send(Chunk::Data(chunk)).await.is_ok();
     }
     Ok(())
 }
 
-/// Reads the next chunk of a file, which is empty at the end of the file. Blocks.
+/// Reads the next chunk of a file, which is empty at the end of the file. Performs blocking I/O.
 fn read_chunk(file: &mut SnapshotBytes) -> io::Result<Bytes> {
-    let mut piece = Vec::with_capacity(CHUNK_BYTES);
-    file.take(CHUNK_BYTES as u64).read_to_end(&mut piece)?;
-    Ok(piece.into())
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+    Ok(chunk.into())
 }
 
 /// Converts an error response. openraft delays further attempts only if a node is unreachable, so a node that rejects

@@ -1,4 +1,4 @@
-//! The options of a node's Raft, and the openraft configuration that results from them.
+//! The Raft options of a node, and the openraft configuration derived from them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,25 +14,25 @@ const PURGE_BATCH: u64 = 5_000;
 const APPEND_MAX_RECORDS: u64 = 1_024;
 /// The maximum number of proposals, appends and votes that wait for openraft's core.
 const CORE_QUEUE_MAX: u64 = 4_096;
-/// The minimum length of the phases in which a leader without a quorum alternately suppresses and sends heartbeats. Its
-/// followers can elect another leader while it is silent.
-const QUORUM_PROBE: Duration = Duration::from_millis(2_000);
-/// Each phase also lasts at least this many maximum election timeouts, plus [`ELECTION_DURATION`]. A follower that has
-/// seen a longer log than its own needs that long to become a candidate: it waits for the leader's lease, for two
-/// maximum election timeouts, and for its own election timeout.
-const QUORUM_PROBE_ELECTIONS: u32 = 4;
+/// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
+/// another leader. This is the minimum duration of each phase.
+const QUORUM_PROBE_INTERVAL_MIN: Duration = Duration::from_millis(2_000);
+/// Each phase of the quorum probe also lasts at least this many maximum election timeouts, plus [`ELECTION_DURATION`].
+/// A follower that has seen a longer log than its own needs that long to become a candidate: it waits for the leader's
+/// lease, for two maximum election timeouts, and for its own election timeout.
+const QUORUM_PROBE_ELECTION_TIMEOUTS: u32 = 4;
 /// The time allowed for an election once it has started.
 const ELECTION_DURATION: Duration = Duration::from_millis(200);
 
-/// The options of a node's Raft.
+/// The Raft options of a node.
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
     /// The identity of this node and its cluster.
     pub identity: Identity,
-    /// The timings that determine how soon a silent leader is replaced.
+    /// The heartbeat interval and the election timeouts.
     pub timings: Timings,
-    /// The number of log records to keep behind a snapshot. A follower that was down for a short time then needs no
-    /// snapshot.
+    /// The number of log records to retain before the snapshot index. A follower that was down for a short time then
+    /// needs no snapshot.
     pub kept_behind_snapshot: u64,
     /// A snapshot is due after this many bytes of log, or after the size of the last snapshot if that is larger.
     pub snapshot_after_bytes: u64,
@@ -40,7 +40,7 @@ pub struct RaftOptions {
     pub format: u32,
     /// The runtime for all of Raft's tasks. It has its own threads, so that client load can't delay heartbeats.
     pub runtime: Handle,
-    /// Receives the reason if Raft fails. The process must exit then.
+    /// Receives the error if Raft fails, after which the process must exit.
     pub fatal: Fatal,
 }
 
@@ -62,7 +62,7 @@ impl RaftOptions {
 
 /// Returns the configuration for openraft. Settings that aren't listed here keep openraft's defaults.
 pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
-    let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let Timings {
         heartbeat,
         election_min,
@@ -81,7 +81,7 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         // A leader that can send but not receive must stop sending heartbeats. Otherwise its followers could never
         // replace it.
         quorum_loss_probe_interval: Some(millis(
-            QUORUM_PROBE.max(QUORUM_PROBE_ELECTIONS * election_max + ELECTION_DURATION),
+            QUORUM_PROBE_INTERVAL_MIN.max(QUORUM_PROBE_ELECTION_TIMEOUTS * election_max + ELECTION_DURATION),
         )),
         // `take_snapshots` triggers snapshots, because openraft can count neither bytes nor renewals.
         snapshot_policy: SnapshotPolicy::Never,
@@ -106,7 +106,7 @@ mod tests {
 
     /// The maximum time after which openraft lets a follower become a candidate, in maximum election timeouts: the
     /// leader's lease, two more if the follower has seen a longer log than its own, and its election timeout.
-    const ELECTIONS_UNTIL_A_CANDIDATE: u32 = 1 + 2 + 1;
+    const TIMEOUTS_BEFORE_CAMPAIGN: u32 = 1 + 2 + 1;
 
     #[test]
     fn leader_without_quorum_is_silent_during_election() {
@@ -125,11 +125,11 @@ mod tests {
                 },
                 ..RaftOptions::new(identity, runtime.handle().clone())
             };
-            let silent = config(&options).unwrap().quorum_loss_probe_interval.unwrap();
-            let wanted = ELECTIONS_UNTIL_A_CANDIDATE * election_max;
+            let interval_ms = config(&options).unwrap().quorum_loss_probe_interval.unwrap();
+            let required = TIMEOUTS_BEFORE_CAMPAIGN * election_max;
             assert!(
-                u128::from(silent) > wanted.as_millis(),
-                "{silent} ms after {election_max:?}"
+                u128::from(interval_ms) > required.as_millis(),
+                "probe interval of {interval_ms} ms is too short for election timeout {election_max:?}"
             );
         }
     }

@@ -14,12 +14,12 @@ use tonic::Status;
 
 use super::{
     DiskSpace, Raft,
-    codec::{self, Malformed},
+    codec::{self, CodecError},
     disk_space::Disks,
     failover::{Leader, LeaderContact},
     fatal::Fatal,
     log::Log,
-    snapshot::{self, Received, SNAPSHOT_HEADROOM_BYTES, SnapshotData},
+    snapshot::{self, SNAPSHOT_HEADROOM_BYTES, SnapshotData, VerifiedSnapshot},
     types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
 };
 use crate::{
@@ -33,12 +33,11 @@ use crate::{
     },
 };
 
-/// The maximum number of appends in a stream that have been received but not answered.
+/// The maximum number of unacknowledged appends per stream.
 const APPENDS_IN_FLIGHT_MAX: usize = 16;
 /// The maximum time between two chunks of a snapshot. After that, the snapshot is abandoned, so that another one can be
 /// received. Even a very slow connection can transfer a chunk of 1 MiB in this time.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum size of a snapshot.
 const SNAPSHOT_MAX_BYTES: u64 = 256 << 30;
 
 impl Consensus for Raft {
@@ -68,7 +67,7 @@ impl Consensus for Raft {
                 .stopping
                 .run_until_cancelled(raft.serve_snapshot(from, chunks))
                 .await;
-            result.unwrap_or_else(|| Err(stopped(())))
+            result.unwrap_or_else(|| Err(shutting_down(())))
         })
     }
 
@@ -87,7 +86,7 @@ impl Consensus for Raft {
     }
 }
 
-fn stopped<E>(_core_gone: E) -> Status {
+fn shutting_down<E>(_: E) -> Status {
     Status::unavailable("this node is shutting down")
 }
 
@@ -96,13 +95,13 @@ fn disk_full() -> Status {
     Status::resource_exhausted("no space left on this node's disk")
 }
 
-/// Checks that a message was sent by the node that its vote names.
+/// Verifies that the sender is the node in the message's vote.
 fn check_sender(from: NodeId, vote: &Vote) -> Result<(), Status> {
     if vote.leader_id.voted_for == from.0 {
         return Ok(());
     }
     Err(Status::permission_denied(format!(
-        "invalid sender: node {from} sent a message from node {}",
+        "invalid sender: node {from} sent a message on behalf of node {}",
         vote.leader_id.voted_for
     )))
 }
@@ -110,7 +109,7 @@ fn check_sender(from: NodeId, vote: &Vote) -> Result<(), Status> {
 impl Raft {
     fn check_running(&self) -> Result<(), Status> {
         if self.0.stopping.is_cancelled() {
-            return Err(stopped(()));
+            return Err(shutting_down(()));
         }
         Ok(())
     }
@@ -127,21 +126,21 @@ impl Raft {
         self.check_running()?;
         let vote = codec::vote_from_proto(request.vote.as_ref())?;
         check_sender(from, &vote)?;
-        let last_log_id = codec::some_log_id(request.last_log_id.as_ref())?;
-        let asked = VoteRequest {
+        let last_log_id = codec::optional_log_id_from_proto(request.last_log_id.as_ref())?;
+        let vote_request = VoteRequest {
             vote,
             last_log_id,
             leadership_transfer: request.leader_transfer,
         };
-        let answer = if request.pre_vote {
-            self.0.core.pre_vote(asked).await.map_err(stopped)?
+        let response = if request.pre_vote {
+            self.0.core.pre_vote(vote_request).await.map_err(shutting_down)?
         } else {
-            self.0.core.vote(asked).await.map_err(stopped)?
+            self.0.core.vote(vote_request).await.map_err(shutting_down)?
         };
         Ok(internal::VoteResponse {
-            vote: Some(codec::vote_to_proto(&answer.vote)),
-            granted: answer.vote_granted,
-            last_log_id: answer.last_log_id.as_ref().map(codec::log_id_to_proto),
+            vote: Some(codec::vote_to_proto(&response.vote)),
+            granted: response.vote_granted,
+            last_log_id: response.last_log_id.as_ref().map(codec::log_id_to_proto),
         })
     }
 
@@ -149,42 +148,46 @@ impl Raft {
     /// stream closes after the first append that is rejected.
     pub fn serve_append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
         let window = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
-        let problem = Arc::new(Mutex::new(None));
+        let close_status = Arc::new(Mutex::new(None));
         let disk_is_full = CancellationToken::new();
-        let line = IncomingAppends {
+        let incoming = IncomingAppends {
             from,
             requests,
             window: Arc::clone(&window),
-            problem: Arc::clone(&problem),
+            close_status: Arc::clone(&close_status),
             disk_is_full: disk_is_full.clone(),
-            heard: Arc::clone(&self.0.heard),
+            leader_contact: Arc::clone(&self.0.leader_contact),
             disks: Arc::clone(&self.0.disks),
             leader: None,
-            ended: false,
+            closed_cleanly: false,
             log: self.0.log.clone(),
             stopping: self.0.stopping.clone(),
-            _open: self.0.core_users.token(),
+            _task_token: self.0.core_tasks.token(),
         };
         // openraft spawns a task for each stream, which must run on Raft's runtime.
-        let _runs_there = self.0.runtime.enter();
-        let open = ResponseWindow {
+        let _guard = self.0.runtime.enter();
+        let window_guard = WindowGuard {
             window,
-            _open: self.0.core_users.token(),
+            _task_token: self.0.core_tasks.token(),
         };
         let disks = Arc::clone(&self.0.disks);
-        let answers = self.0.core.stream_append(line.into_requests()).map(move |answer| {
-            open.window.add_permits(1);
-            answer
-                .map(|appended| disks.add_own_status(codec::append_response_to_proto(&appended)))
-                .map_err(stopped)
-        });
-        let problem = move || async move {
-            let problem = problem.lock().take();
-            problem.map(Err)
+        let responses = self
+            .0
+            .core
+            .stream_append(incoming.into_requests())
+            .map(move |response| {
+                window_guard.window.add_permits(1);
+                response
+                    .map(|result| disks.add_local_status(codec::append_response_to_proto(&result)))
+                    .map_err(shutting_down)
+            });
+        let take_error = move || async move {
+            let status = close_status.lock().take();
+            status.map(Err)
         };
-        answers
+        responses
             .take_until(disk_is_full.cancelled_owned())
-            .chain(stream::once(async move { problem().await }).filter_map(|problem| async { problem }))
+            .chain(stream::once(async move { take_error().await }).filter_map(|error| async { error }))
             .boxed()
     }
 
@@ -198,39 +201,41 @@ impl Raft {
         from: NodeId,
         mut chunks: MessageStream<SnapshotChunk>,
     ) -> Result<SnapshotResponse, Status> {
-        let Ok(_only_one) = self.0.receiving.try_acquire() else {
+        let Ok(_permit) = self.0.snapshot_semaphore.try_acquire() else {
             return Err(Status::unavailable("another snapshot is being received"));
         };
         let Some(Chunk::Head(head)) = next_chunk(&mut chunks).await?.and_then(|first| first.chunk) else {
-            return Err(Status::invalid_argument("a snapshot must begin with its head"));
+            return Err(Status::invalid_argument(
+                "invalid snapshot: the first chunk must be the header",
+            ));
         };
-        let (vote, meta) = self.check_head(from, &head)?;
+        let (vote, meta) = self.validate_header(from, &head)?;
         let store = self.0.snapshots.clone();
         let index = meta.last_log_id.map_or(0, |last| last.index());
-        let creating = blocking::run(move || create_file(&store, from, index, head.size_bytes));
-        let file = receive(creating.await.map_err(stopped)??, &mut chunks).await?;
+        let create_task = blocking::run(move || create_file(&store, from, index, head.size_bytes));
+        let file = receive(create_task.await.map_err(shutting_down)??, &mut chunks).await?;
         let expected = meta.clone();
         let fatal = self.0.log.fatal.clone();
-        let verifying = blocking::run(move || verify(file, &expected, &fatal));
-        let received = verifying.await.map_err(stopped)??;
+        let verify_task = blocking::run(move || verify(file, &expected, &fatal));
+        let received = verify_task.await.map_err(shutting_down)??;
         let snapshot = Snapshot {
             meta,
             snapshot: SnapshotData::Received(Box::new(received)),
         };
-        let answer = self
+        let response = self
             .0
             .core
             .install_full_snapshot(vote, snapshot)
             .await
-            .map_err(stopped)?;
+            .map_err(shutting_down)?;
         Ok(SnapshotResponse {
-            vote: Some(codec::vote_to_proto(&answer.vote)),
+            vote: Some(codec::vote_to_proto(&response.vote)),
         })
     }
 
-    /// Checks what openraft would only assert: that the snapshot's last record doesn't have a later term than the
-    /// leader, and that it doesn't contradict what is committed on this node.
-    fn check_head(&self, from: NodeId, head: &SnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
+    /// Validates preconditions that openraft only asserts: the snapshot's last record must not have a later term than
+    /// the leader, or conflict with this node's committed log.
+    fn validate_header(&self, from: NodeId, head: &SnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
         let vote = codec::vote_from_proto(head.vote.as_ref())?;
         check_sender(from, &vote)?;
         let meta = head
@@ -244,10 +249,10 @@ impl Raft {
             ));
         };
         let committed = self.0.core.metrics().borrow_watched().local_committed;
-        let contradicts = committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
-        if last.committed_leader_id().term > vote.leader_id.term || contradicts {
+        let has_conflict = committed.is_some_and(|committed| last > committed && last.index() <= committed.index());
+        if last.committed_leader_id().term > vote.leader_id.term || has_conflict {
             return Err(Status::invalid_argument(format!(
-                "invalid snapshot: impossible last record {last}"
+                "invalid snapshot: last log id {last} conflicts with the leader's term or the committed log"
             )));
         }
         if head.size_bytes > SNAPSHOT_MAX_BYTES {
@@ -256,7 +261,7 @@ impl Raft {
         Ok((vote, meta))
     }
 
-    /// Handles `Hello` from a member that has started. If this node leads, it sends the log to the member
+    /// Handles `Hello` from a member that has started. If this node is the leader, it sends the log to the member
     /// immediately instead of waiting for the delay after a failed attempt. If there is no leader, an election may
     /// succeed now.
     pub async fn serve_greeting(&self, from: NodeId) {
@@ -266,10 +271,10 @@ impl Raft {
         let leader = self.leadership().borrow().leader;
         if leader == Some(self.0.node_id) {
             let trigger = self.0.core.trigger();
-            // A member whose log is complete receives only the heartbeat, from which it learns who leads.
+            // An up-to-date member receives no records, so it needs a heartbeat to learn who the leader is.
             if trigger.reset_backoff([from.0]).await.is_ok() {
                 // If Raft has stopped, no heartbeat is necessary.
-                let _stopped = trigger.heartbeat().await;
+                let _ = trigger.heartbeat().await;
             }
         } else {
             self.elect_if_no_leader();
@@ -293,14 +298,19 @@ impl Raft {
         self.check_running()?;
         let request = codec::transfer_from_proto(request)?;
         check_sender(from, request.from_leader())?;
-        let answer = self.0.core.handle_transfer_leader(request).await.map_err(stopped)?;
+        let response = self
+            .0
+            .core
+            .handle_transfer_leader(request)
+            .await
+            .map_err(shutting_down)?;
         Ok(TransferLeaderResponse {
-            accepted: answer.is_ok(),
+            accepted: response.is_ok(),
         })
     }
 }
 
-/// Creates the file for another node's snapshot if the disk has space for all of it. Blocks.
+/// Creates the file for another node's snapshot if the disk has space for all of it. Performs blocking I/O.
 fn create_file(store: &SnapshotStore, from: NodeId, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, Status> {
     let needed = size_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
     if store.shortage(needed).is_some() {
@@ -320,11 +330,13 @@ async fn receive(
 ) -> Result<ReceivedSnapshot, Status> {
     while let Some(chunk) = next_chunk(chunks).await? {
         let Some(Chunk::Data(data)) = chunk.chunk else {
-            return Err(Status::invalid_argument("only the first chunk may be a head"));
+            return Err(Status::invalid_argument(
+                "invalid snapshot: expected a data chunk after the header",
+            ));
         };
-        let writing = blocking::run(move || file.write_all(&data).map(|()| file));
-        let written = writing.await.map_err(stopped)?;
-        file = written.map_err(|error| match error {
+        let task = blocking::run(move || file.write_all(&data).map(|()| file));
+        let result = task.await.map_err(shutting_down)?;
+        file = result.map_err(|error| match error {
             error if is_disk_full(&error) => disk_full(),
             error => Status::data_loss(format!("cannot write snapshot: {error}")),
         })?;
@@ -335,33 +347,33 @@ async fn receive(
 /// Returns the next chunk, or `None` after the last one.
 async fn next_chunk(chunks: &mut MessageStream<SnapshotChunk>) -> Result<Option<SnapshotChunk>, Status> {
     match tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await {
-        Ok(piece) => piece.transpose(),
+        Ok(chunk) => chunk.transpose(),
         Err(_elapsed) => Err(Status::deadline_exceeded("timed out waiting for a snapshot chunk")),
     }
 }
 
 /// Reads a received snapshot in the same way as a restart would, before it is installed.
-fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) -> Result<Received, Status> {
-    let damaged = |problem: String| Status::data_loss(format!("damaged snapshot: {problem}"));
-    let readable = file.verified().map_err(|error: StorageError| match error {
+fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) -> Result<VerifiedSnapshot, Status> {
+    let damaged = |reason: String| Status::data_loss(format!("damaged snapshot: {reason}"));
+    let verified_file = file.verified().map_err(|error: StorageError| match error {
         error if error.is_disk_full() => disk_full(),
         error => damaged(error.to_string()),
     })?;
-    let (meta, state) = snapshot::read(&readable, fatal).map_err(|error| damaged(error.to_string()))?;
+    let (meta, state) = snapshot::read(&verified_file, fatal).map_err(|error| damaged(error.to_string()))?;
     if meta != *expected {
-        return Err(damaged("its metadata differs from the head".to_owned()));
+        return Err(damaged("metadata doesn't match the header".to_owned()));
     }
-    Ok(Received { file, state })
+    Ok(VerifiedSnapshot { file, state })
 }
 
-/// The flow-control window, as owned by the response stream. Dropping it stops the intake of requests.
-struct ResponseWindow {
+/// Closes the flow-control window when the response stream is dropped, so that no more requests are read.
+struct WindowGuard {
     window: Arc<Semaphore>,
     /// Marks the stream as open until the last response has been sent.
-    _open: TaskTrackerToken,
+    _task_token: TaskTrackerToken,
 }
 
-impl Drop for ResponseWindow {
+impl Drop for WindowGuard {
     fn drop(&mut self) {
         self.window.close();
     }
@@ -372,24 +384,24 @@ struct IncomingAppends {
     from: NodeId,
     requests: MessageStream<AppendRequest>,
     window: Arc<Semaphore>,
-    problem: Arc<Mutex<Option<Status>>>,
+    close_status: Arc<Mutex<Option<Status>>>,
     /// Cancelled when the disk is full, to close the response stream immediately.
     disk_is_full: CancellationToken,
-    heard: Arc<LeaderContact>,
+    leader_contact: Arc<LeaderContact>,
     disks: Arc<Disks>,
     leader: Option<Leader>,
-    ended: bool,
+    closed_cleanly: bool,
     log: Log,
     stopping: CancellationToken,
     /// Marks the stream as open until openraft drops it.
-    _open: TaskTrackerToken,
+    _task_token: TaskTrackerToken,
 }
 
 impl IncomingAppends {
     fn into_requests(self) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
-        stream::unfold(self, |mut line| async move {
-            let request = line.next().await?;
-            Some((request, line))
+        stream::unfold(self, |mut incoming| async move {
+            let request = incoming.next().await?;
+            Some((request, incoming))
         })
     }
 
@@ -402,42 +414,43 @@ impl IncomingAppends {
         };
         let next = tokio::select! {
             biased;
-            () = self.stopping.cancelled() => return self.end_with(stopped(())),
+            () = self.stopping.cancelled() => return self.close_with(shutting_down(())),
             next = next => next,
-            // Always read the first request: it names the leader, which the node must know even if its disk is full.
-            () = self.disks.exhausted(), if self.leader.is_some() => return self.end_with_full_disk(),
+            // Always read the first request: it identifies the leader, which the node must know even if its disk is
+            // full.
+            () = self.disks.wait_until_exhausted(), if self.leader.is_some() => return self.close_with_disk_full(),
         };
         let Some(request) = next? else {
-            self.ended = true;
+            self.closed_cleanly = true;
             return None;
         };
-        // If the stream broke, `drop` reports that.
-        match self.take(request.ok()?) {
-            Ok(_) if self.disks.own() == DiskSpace::Exhausted => self.end_with_full_disk(),
+        // On a transport error, `Drop` reports the lost connection.
+        match self.decode_request(request.ok()?) {
+            Ok(_) if self.disks.local() == DiskSpace::Exhausted => self.close_with_disk_full(),
             Ok(request) => Some(request),
             Err(status) => {
                 tracing::error!(node = self.from.0, error = status.message(), "rejected invalid append");
-                self.end_with(status)
+                self.close_with(status)
             }
         }
     }
 
     /// Closes the stream with a status that tells the leader why.
-    fn end_with<T>(&mut self, why: Status) -> Option<T> {
-        *self.problem.lock() = Some(why);
-        self.ended = true;
+    fn close_with<T>(&mut self, status: Status) -> Option<T> {
+        *self.close_status.lock() = Some(status);
+        self.closed_cleanly = true;
         None
     }
 
     /// Closes the stream without waiting for the responses to earlier appends, which need disk space. Until the leader
     /// receives a response or an error, it can't purge the entries that it may have to send again.
-    fn end_with_full_disk<T>(&mut self) -> Option<T> {
-        let ended = self.end_with(disk_full());
+    fn close_with_disk_full<T>(&mut self) -> Option<T> {
+        let result = self.close_with(disk_full());
         self.disk_is_full.cancel();
-        ended
+        result
     }
 
-    fn take(&mut self, request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+    fn decode_request(&mut self, request: AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         let vote = request.vote;
         let request = codec::append_request_from_proto(request).map_err(|error| self.check_version(vote, error))?;
         check_sender(self.from, &request.vote)?;
@@ -445,24 +458,29 @@ impl IncomingAppends {
             term: request.vote.leader_id.term,
             node_id: self.from.0,
         };
-        self.heard.heard(leader);
+        self.leader_contact.record_append(leader);
         self.leader = Some(leader);
         Ok(request)
     }
 
-    /// Stops the node if the leader runs a newer version whose records this node can't read. A former leader's version
-    /// doesn't matter.
-    fn check_version(&self, vote: Option<internal::Vote>, error: Malformed) -> Malformed {
+    /// Stops the node if the leader runs a newer version whose records this node can't decode. A former leader's
+    /// version doesn't matter.
+    fn check_version(&self, vote: Option<internal::Vote>, error: CodecError) -> CodecError {
         let vote = codec::vote_from_proto(vote.as_ref()).ok();
-        let leads = vote.is_some_and(|vote| check_sender(self.from, &vote).is_ok()) && vote >= self.log.latest_vote();
-        if leads { self.log.fatal.check(error) } else { error }
+        let is_leader =
+            vote.is_some_and(|vote| check_sender(self.from, &vote).is_ok()) && vote >= self.log.latest_vote();
+        if is_leader {
+            self.log.fatal.report_if_newer_version(error)
+        } else {
+            error
+        }
     }
 }
 
 impl Drop for IncomingAppends {
     fn drop(&mut self) {
-        if let Some(leader) = self.leader.filter(|_| !self.ended) {
-            self.heard.connection_closed(leader);
+        if let Some(leader) = self.leader.filter(|_| !self.closed_cleanly) {
+            self.leader_contact.connection_closed(leader);
         }
     }
 }
@@ -484,7 +502,7 @@ mod tests {
             next_chunk(&mut chunks).await.unwrap_err().code(),
             Code::DeadlineExceeded
         );
-        let mut ended: MessageStream<SnapshotChunk> = stream::empty().boxed();
-        assert!(next_chunk(&mut ended).await.unwrap().is_none());
+        let mut empty: MessageStream<SnapshotChunk> = stream::empty().boxed();
+        assert!(next_chunk(&mut empty).await.unwrap().is_none());
     }
 }

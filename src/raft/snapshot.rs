@@ -20,7 +20,7 @@ use prost::Message as _;
 
 use super::{
     apply_progress::ApplyProgress,
-    codec::{self, Malformed},
+    codec::{self, CodecError},
     fatal::Fatal,
     log::Log,
     types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
@@ -35,34 +35,32 @@ use crate::{
     },
 };
 
-/// The maximum size of the metadata.
 const META_MAX_BYTES: usize = 1 << 20;
-/// The number of bytes that are written and synced between two pauses.
-const PIECE_BYTES: usize = 512 << 10;
+/// The number of bytes that the snapshot writer writes and syncs before it pauses.
+const CHUNK_BYTES: usize = 512 << 10;
 /// The disk space that a snapshot must leave free for the log.
 pub(super) const SNAPSHOT_HEADROOM_BYTES: u64 = 16 << 20;
-/// The length of a pause, as a multiple of the time spent on the previous chunk. Without pauses, writing a snapshot
-/// of 100 MB increased the p99 latency of concurrent calls tenfold.
+/// The snapshot writer's pause between chunks, as a multiple of the time spent on the previous chunk. Without pauses,
+/// writing a snapshot of 100 MB increased the p99 latency of concurrent calls tenfold.
 const PAUSE_FACTOR: u32 = 4;
-/// The maximum length of a pause.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The number of decoded items per batch when a snapshot is read.
 const BATCH_ITEMS: usize = 256;
 /// The maximum number of decoded batches that wait to be added to the state.
-const BATCHES_WAITING_MAX: usize = 4;
+const BATCH_QUEUE_CAPACITY: usize = 4;
 
 /// A complete snapshot that is being sent or installed.
 pub(crate) enum SnapshotData {
-    /// A snapshot that is durable, in this store or in another one of this process.
+    /// A snapshot in a local file. The file may belong to another [`SnapshotStore`].
     Stored(SnapshotFile),
     /// A snapshot from another node. It has been read and verified, but isn't durable yet.
-    Received(Box<Received>),
-    /// The result of a snapshot that ran out of disk space.
-    GivenUp,
+    Received(Box<VerifiedSnapshot>),
+    /// A placeholder for a snapshot that was aborted because the disk was full.
+    Aborted,
 }
 
 /// A snapshot from another node, and the state that it contains.
-pub(crate) struct Received {
+pub(crate) struct VerifiedSnapshot {
     pub(super) file: ReceivedSnapshot,
     pub(super) state: State,
 }
@@ -72,7 +70,7 @@ impl fmt::Debug for SnapshotData {
         match self {
             Self::Stored(file) => write!(f, "stored as {}", file.path.display()),
             Self::Received(_) => f.write_str("received"),
-            Self::GivenUp => f.write_str("given up"),
+            Self::Aborted => f.write_str("aborted"),
         }
     }
 }
@@ -83,7 +81,7 @@ impl SnapshotData {
         match self {
             Self::Stored(file) => &file.id,
             Self::Received(_) => "received",
-            Self::GivenUp => "none",
+            Self::Aborted => "none",
         }
     }
 
@@ -91,21 +89,21 @@ impl SnapshotData {
     pub(super) fn bytes(&self) -> io::Result<(SnapshotBytes, u64)> {
         match self {
             Self::Stored(file) => Ok((file.bytes(), file.size_bytes)),
-            Self::Received(_) | Self::GivenUp => {
+            Self::Received(_) | Self::Aborted => {
                 Err(io::Error::other("cannot send a snapshot that is not yet installed"))
             }
         }
     }
 
     /// Makes the snapshot durable in `store`, where it becomes the latest one unless there is a newer one. Returns its
-    /// file and its state. Blocks.
+    /// file and its state. Performs blocking I/O.
     pub(super) fn install(self, store: &SnapshotStore, fatal: &Fatal) -> io::Result<(SnapshotFile, State)> {
         match self {
             Self::Received(received) => {
-                let Received { file, state } = *received;
+                let VerifiedSnapshot { file, state } = *received;
                 Ok((file.commit().map_err(io::Error::other)?, state))
             }
-            Self::GivenUp => Err(io::Error::other("cannot install a snapshot that ran out of disk space")),
+            Self::Aborted => Err(io::Error::other("cannot install a snapshot that ran out of disk space")),
             Self::Stored(file) if file.path.parent() == Some(store.directory()) => {
                 let state = read(&file, fatal)?.1;
                 Ok((file, state))
@@ -122,31 +120,31 @@ impl SnapshotData {
     }
 }
 
-/// Reads a whole snapshot. Blocks for a time that depends on its size. Stops the node if a newer version wrote the
+/// Reads a whole snapshot. Performs blocking I/O. Stops the node if a newer version wrote the
 /// snapshot.
-pub(super) fn read(file: &SnapshotFile, fatal: &Fatal) -> Result<(SnapshotMeta, State), Malformed> {
-    read_body(file).map_err(|error| fatal.check(error))
+pub(super) fn read(file: &SnapshotFile, fatal: &Fatal) -> Result<(SnapshotMeta, State), CodecError> {
+    read_body(file).map_err(|error| fatal.report_if_newer_version(error))
 }
 
-fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), Malformed> {
+fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     let mut body = BufReader::new(file.read());
     let meta = read_meta_from(&mut body)?;
     // Decoding the items takes about as long as building the state from them, so each has its own thread.
     let mut format = None;
     let state = thread::scope(|scope| {
-        let (batches, decoded) = mpsc::sync_channel(BATCHES_WAITING_MAX);
-        let decoding = thread::Builder::new().name("snapshot-decode".into());
-        decoding.spawn_scoped(scope, move || decode(body, &batches))?;
-        let items = decoded.into_iter().flatten().inspect(|item| {
-            if let Ok(SnapshotItem::Format(first)) = item {
-                format = Some(first.clone());
+        let (sender, receiver) = mpsc::sync_channel(BATCH_QUEUE_CAPACITY);
+        let builder = thread::Builder::new().name("snapshot-decode".into());
+        builder.spawn_scoped(scope, move || decode(body, &sender))?;
+        let items = receiver.into_iter().flatten().inspect(|item| {
+            if let Ok(SnapshotItem::Format(item_format)) = item {
+                format = Some(item_format.clone());
             }
         });
         State::from_items::<DecodeError>(items)
     });
     match state {
         Ok(state) => Ok((meta, state)),
-        Err(DecodeError::NewerVersion) => Err(Malformed::NewerVersion(format)),
+        Err(DecodeError::NewerVersion) => Err(CodecError::NewerVersion(format)),
         Err(error) => Err(error.into()),
     }
 }
@@ -163,16 +161,16 @@ fn decode(body: impl Read, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, D
 }
 
 /// Reads only the metadata, without verifying the checksum.
-pub(super) fn read_meta(file: &SnapshotFile) -> Result<SnapshotMeta, Malformed> {
+pub(super) fn read_meta(file: &SnapshotFile) -> Result<SnapshotMeta, CodecError> {
     read_meta_from(&mut BufReader::new(file.read()))
 }
 
-fn read_meta_from(body: &mut impl Read) -> Result<SnapshotMeta, Malformed> {
+fn read_meta_from(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {
     let mut length = [0; 4];
     body.read_exact(&mut length).map_err(DecodeError::from)?;
     let length = u32::from_le_bytes(length);
-    let fits = usize::try_from(length).ok().filter(|&length| length <= META_MAX_BYTES);
-    let Some(length) = fits else {
+    let valid_length = usize::try_from(length).ok().filter(|&length| length <= META_MAX_BYTES);
+    let Some(length) = valid_length else {
         let (claimed, limit) = (u64::from(length), META_MAX_BYTES);
         return Err(DecodeError::TooLong { claimed, limit }.into());
     };
@@ -181,7 +179,7 @@ fn read_meta_from(body: &mut impl Read) -> Result<SnapshotMeta, Malformed> {
     codec::meta_from_proto(internal::SnapshotMeta::decode(meta.as_slice())?)
 }
 
-/// Writes a snapshot and makes it durable. Blocks for a time that depends on its size.
+/// Writes a snapshot and makes it durable. Performs blocking I/O.
 pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -> io::Result<SnapshotFile> {
     let (term, index) = meta
         .last_log_id
@@ -192,22 +190,22 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
     let length = u32::try_from(meta.len()).map_err(io::Error::other)?;
     file.write_all(&length.to_le_bytes())?;
     file.write_all(&meta)?;
-    let mut begun = Instant::now();
-    let mut piece = Vec::with_capacity(PIECE_BYTES);
+    let mut chunk_start = Instant::now();
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     for item in state.items() {
-        write_item(&mut piece, &item);
-        if piece.len() >= PIECE_BYTES {
-            file.write_all(&piece)?;
-            piece.clear();
+        write_item(&mut chunk, &item);
+        if chunk.len() >= CHUNK_BYTES {
+            file.write_all(&chunk)?;
+            chunk.clear();
             file.sync_so_far()?;
             if store.free_bytes()? < SNAPSHOT_HEADROOM_BYTES {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            thread::sleep((begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
-            begun = Instant::now();
+            thread::sleep((chunk_start.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+            chunk_start = Instant::now();
         }
     }
-    file.write_all(&piece)?;
+    file.write_all(&chunk)?;
     file.commit().map_err(io::Error::other)
 }
 
@@ -222,7 +220,7 @@ pub(super) fn encoded_bytes(state: &State) -> u64 {
     sizes.sum()
 }
 
-/// Builds one snapshot from an immutable copy of the state, while apply continues.
+/// Builds one snapshot from an immutable copy of the state, while entries continue to be applied.
 pub(crate) struct Builder {
     pub(super) log: Log,
     pub(super) store: SnapshotStore,
@@ -246,20 +244,20 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         // records that they replaced. Sync the log first, so that a crash can't leave a snapshot together with records
         // that contradict it.
         self.log.sync().await?;
-        // Move the state into the blocking task. Dropping it there may free much memory, which takes time.
+        // Move the state into the blocking task. Dropping it there may free a lot of memory, which takes time.
         let state = self.state.take();
         let state = state.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
-        let (store, written) = (self.store.clone(), meta.clone());
-        let writing = blocking::run(move || write(&store, &written, &state));
-        let file = match writing.await.map_err(io::Error::other)? {
+        let (store, file_meta) = (self.store.clone(), meta.clone());
+        let task = blocking::run(move || write(&store, &file_meta, &state));
+        let file = match task.await.map_err(io::Error::other)? {
             Ok(file) => file,
             Err(error) if is_disk_full(&error) => {
                 tracing::warn!(%error, "no space for a snapshot: retrying later");
-                self.progress.snapshot_given_up();
+                self.progress.snapshot_aborted();
                 // openraft ignores a snapshot that covers nothing.
                 return Ok(Snapshot {
                     meta: SnapshotMeta::default(),
-                    snapshot: SnapshotData::GivenUp,
+                    snapshot: SnapshotData::Aborted,
                 });
             }
             Err(error) => return Err(error),
@@ -315,13 +313,13 @@ mod tests {
             stamp: LeaseTime(1),
             wall_ms: 1,
             renewals: Vec::new(),
-            requests: (0..3 * PIECE_BYTES / 1_000).map(register).collect(),
+            requests: (0..3 * CHUNK_BYTES / 1_000).map(register).collect(),
         });
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
-        let written = write(&store, &SnapshotMeta::default(), registry.state()).unwrap();
-        assert!(written.size_bytes > 3 * PIECE_BYTES as u64);
-        let (_, state) = read(&written, &Fatal::default()).unwrap();
+        let file = write(&store, &SnapshotMeta::default(), registry.state()).unwrap();
+        assert!(file.size_bytes > 3 * CHUNK_BYTES as u64);
+        let (_, state) = read(&file, &Fatal::default()).unwrap();
         assert_eq!(
             format!("{:?}", state.items().collect::<Vec<_>>()),
             format!("{:?}", registry.state().items().collect::<Vec<_>>())
@@ -367,11 +365,11 @@ mod tests {
             stamp: LeaseTime(1),
             wall_ms: 1,
             renewals: Vec::new(),
-            requests: (0..3 * BATCH_ITEMS * BATCHES_WAITING_MAX).map(register).collect(),
+            requests: (0..3 * BATCH_ITEMS * BATCH_QUEUE_CAPACITY).map(register).collect(),
         });
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
-        for (index, ending) in [(1, &[1, 0xff][..]), (2, &[200][..])] {
+        for (index, suffix) in [(1, &[1, 0xff][..]), (2, &[200][..])] {
             let mut file = store.create("damaged", index).unwrap();
             file.write_all(&0_u32.to_le_bytes()).unwrap();
             let mut body = Vec::new();
@@ -379,9 +377,12 @@ mod tests {
                 write_item(&mut body, &item);
             }
             file.write_all(&body).unwrap();
-            file.write_all(ending).unwrap();
+            file.write_all(suffix).unwrap();
             let file = file.commit().unwrap();
-            assert!(read(&file, &Fatal::default()).is_err(), "it ends with {ending:?}");
+            assert!(
+                read(&file, &Fatal::default()).is_err(),
+                "trailing bytes {suffix:?} must be rejected"
+            );
         }
         // A file with a valid checksum but inconsistent items: reading stops in the middle.
         let mut file = store.create("twice", 3).unwrap();
@@ -393,6 +394,6 @@ mod tests {
             file.write_all(&bytes).unwrap();
         }
         let error = read(&file.commit().unwrap(), &Fatal::default()).unwrap_err();
-        assert!(error.to_string().contains("two states"), "{error}");
+        assert!(error.to_string().contains("duplicate state item"), "{error}");
     }
 }

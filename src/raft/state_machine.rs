@@ -1,8 +1,8 @@
 //! Implements openraft's state machine: applies committed entries to the registry and publishes the new state to the
 //! hub, which serves reads and watches.
 //!
-//! Each batch of entries is applied, then published, and only then answered. A caller that has received its response
-//! therefore finds the effect in every read on this node.
+//! Each batch of entries is applied and published before its responses are sent. A caller that has received its
+//! response therefore sees its write in every read on this node.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -14,7 +14,7 @@ use openraft::{
 
 use super::{
     apply_progress::ApplyProgress,
-    codec::Malformed,
+    codec::CodecError,
     log::Log,
     snapshot::{self, Builder, SnapshotData},
     types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
@@ -33,7 +33,7 @@ const BATCH_MAX_ENTRIES: usize = 64;
 const BATCH_MAX_CHANGES: usize = 4_096;
 /// Replaces `BATCH_MAX_CHANGES` while the node is catching up and no caller waits for a response. Publishing less
 /// often is cheaper, because the next change can't modify a published state in place.
-const CATCHING_UP_MAX_CHANGES: usize = 32_768;
+const CATCH_UP_MAX_CHANGES: usize = 32_768;
 
 /// The state machine of a node.
 pub(crate) struct StateMachine {
@@ -44,7 +44,7 @@ pub(crate) struct StateMachine {
     snapshots: SnapshotStore,
     /// The metadata of the latest snapshot, and the path of its file. Don't keep the file itself open: its space on the
     /// disk is freed only after it has been closed.
-    current: Option<(SnapshotMeta, PathBuf)>,
+    current_snapshot: Option<(SnapshotMeta, PathBuf)>,
     log: Log,
     progress: Arc<ApplyProgress>,
     /// The newest format that this node supports.
@@ -57,7 +57,7 @@ struct Batch {
     /// The last entry of the batch, or `None` if the batch is empty.
     last: Option<LogId>,
     changes: Vec<crate::registry::Change>,
-    answers: Vec<(ApplyResponder<TypeConfig>, Applied)>,
+    responses: Vec<(ApplyResponder<TypeConfig>, Applied)>,
 }
 
 impl StateMachine {
@@ -76,7 +76,7 @@ impl StateMachine {
             membership: StoredMembership::default(),
             hub,
             snapshots,
-            current: None,
+            current_snapshot: None,
             log,
             progress,
             format,
@@ -89,15 +89,12 @@ impl StateMachine {
         if format.number <= self.format {
             return Ok(());
         }
-        let error = Malformed::NewerVersion(Some(format.clone()));
-        Err(self.log.fatal.check(error).into())
+        let error = CodecError::NewerVersion(Some(format.clone()));
+        Err(self.log.fatal.report_if_newer_version(error).into())
     }
 
-    /// Applies an entry.
-    ///
-    /// # Errors
-    /// The entry doesn't follow the last applied one. The node must stop, because its state would differ from the
-    /// others'.
+    /// Fails if the entry doesn't directly follow the last applied one. The node must then stop, because its state
+    /// would diverge.
     fn apply_one(&mut self, (record, responder): EntryResponder<TypeConfig>, batch: &mut Batch) -> io::Result<()> {
         let _span = tracing::debug_span!("apply", index = record.log_id.index()).entered();
         let next = self.applied.map_or(0, |applied| applied.index() + 1);
@@ -105,17 +102,17 @@ impl StateMachine {
             let last = self
                 .applied
                 .map_or_else(|| "none".to_owned(), |applied| applied.to_string());
-            let problem = format!(
+            let message = format!(
                 "cannot apply log entry {}: the last applied entry is {last}",
                 record.log_id
             );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let mut applied = Applied::default();
         match record.payload {
             EntryPayload::Blank => {
                 let term = Term(record.log_id.committed_leader_id().term);
-                self.progress.term_opened(term, self.registry.state().clock());
+                self.progress.record_term_start(term, self.registry.state().clock());
             }
             EntryPayload::Normal(entry) => {
                 applied = self.registry.apply(entry.entry());
@@ -132,21 +129,25 @@ impl StateMachine {
         self.applied = Some(record.log_id);
         batch.last = self.applied;
         self.progress
-            .applied(record.log_id.index(), || self.registry.state().clone());
+            .set_applied(record.log_id.index(), || self.registry.state().clone());
         if let Some(responder) = responder {
-            batch.answers.push((responder, applied));
+            batch.responses.push((responder, applied));
         }
         Ok(())
     }
 
     /// Publishes a batch, and only then sends the responses.
     fn publish(&mut self, batch: &mut Batch) {
-        let Batch { last, changes, answers } = std::mem::take(batch);
+        let Batch {
+            last,
+            changes,
+            responses,
+        } = std::mem::take(batch);
         let Some(applied) = last else { return };
         self.hub
             .publish(self.registry.state().clone(), LogIndex(applied.index()), changes);
         self.progress.observe(&mut self.registry);
-        for (responder, applied) in answers {
+        for (responder, applied) in responses {
             responder.send(applied);
         }
         self.log.tail().evict_applied(applied.index());
@@ -178,8 +179,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     }
                     return Err(error);
                 }
-                let changes_max = if batch.answers.is_empty() && catching_up {
-                    CATCHING_UP_MAX_CHANGES
+                let changes_max = if batch.responses.is_empty() && catching_up {
+                    CATCH_UP_MAX_CHANGES
                 } else {
                     BATCH_MAX_CHANGES
                 };
@@ -187,7 +188,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     self.publish(&mut batch);
                 }
             }
-            if !catching_up || !batch.answers.is_empty() {
+            if !catching_up || !batch.responses.is_empty() {
                 self.publish(&mut batch);
             }
         }
@@ -196,7 +197,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
-        self.progress.snapshot_begun(self.registry.state().instance_count());
+        self.progress.snapshot_started(self.registry.state().instance_count());
         Builder {
             log: self.log.clone(),
             store: self.snapshots.clone(),
@@ -213,8 +214,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // never contains the snapshot together with records that contradict it.
         self.log.sync().await?;
         let (store, fatal) = (self.snapshots.clone(), self.log.fatal.clone());
-        let settling = blocking::run(move || snapshot.install(&store, &fatal));
-        let (file, state) = settling.await.map_err(io::Error::other)??;
+        let task = blocking::run(move || snapshot.install(&store, &fatal));
+        let (file, state) = task.await.map_err(io::Error::other)??;
         self.check_format(&state)?;
         tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
 
@@ -222,12 +223,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.progress.observe(&mut self.registry);
-        self.progress.snapshot_begun(state.instance_count());
+        self.progress.snapshot_started(state.instance_count());
         self.progress.snapshot_built(file.size_bytes);
-        self.current = Some((meta.clone(), file.path));
+        self.current_snapshot = Some((meta.clone(), file.path));
         let index = meta.last_log_id.map_or(0, |last| last.index());
         self.hub.replace(state.clone(), LogIndex(index));
-        self.progress.applied(index, || state);
+        self.progress.set_applied(index, || state);
         Ok(())
     }
 
@@ -235,16 +236,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let Some(latest) = self.snapshots.latest() else {
             return Ok(None);
         };
-        let known = self.current.take().filter(|(_, path)| *path == latest.path);
-        let meta = match known {
+        let cached = self.current_snapshot.take().filter(|(_, path)| *path == latest.path);
+        let meta = match cached {
             Some((meta, _)) => meta,
             None => {
                 let file = latest.clone();
-                let reading = blocking::run(move || snapshot::read_meta(&file));
-                reading.await.map_err(io::Error::other)??
+                let task = blocking::run(move || snapshot::read_meta(&file));
+                task.await.map_err(io::Error::other)??
             }
         };
-        self.current = Some((meta.clone(), latest.path.clone()));
+        self.current_snapshot = Some((meta.clone(), latest.path.clone()));
         Ok(Some(Snapshot {
             meta,
             snapshot: SnapshotData::Stored(latest),

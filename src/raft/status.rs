@@ -18,7 +18,7 @@ pub enum Role {
     Candidate,
     /// A node that receives the log but can't vote.
     Learner,
-    /// A node whose Raft has stopped.
+    /// A node on which Raft has stopped.
     Stopped,
 }
 
@@ -55,17 +55,17 @@ pub struct RaftStatus {
     pub snapshot_index: Option<LogIndex>,
     /// The last index that was purged from the log.
     pub purged_index: Option<LogIndex>,
-    /// The replication progress of the other nodes. Empty unless this node leads.
+    /// The replication progress of the other nodes. Empty unless this node is the leader.
     pub progress: BTreeMap<NodeId, MemberProgress>,
 }
 
-/// The replication progress of another node, as its leader knows it.
+/// The replication progress of a follower or learner, as seen by the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberProgress {
     /// The last index that the node is known to have, if any.
     pub matched: Option<LogIndex>,
     /// The time since the leader sent the latest message that the node has acknowledged.
-    pub acknowledged: Option<Duration>,
+    pub since_last_ack: Option<Duration>,
 }
 
 pub(super) fn role_of(metrics: &Metrics) -> Role {
@@ -83,8 +83,8 @@ pub(super) fn status_of(metrics: &Metrics) -> RaftStatus {
     for (&node_id, matched) in metrics.replication.iter().flatten() {
         progress.entry(NodeId(node_id)).or_default().matched = matched.map(|matched| LogIndex(matched.index()));
     }
-    for (&node_id, sent) in metrics.heartbeat.iter().flatten() {
-        progress.entry(NodeId(node_id)).or_default().acknowledged = sent.map(|sent| sent.elapsed());
+    for (&node_id, sent_at) in metrics.heartbeat.iter().flatten() {
+        progress.entry(NodeId(node_id)).or_default().since_last_ack = sent_at.map(|sent_at| sent_at.elapsed());
     }
     progress.remove(&NodeId(metrics.id));
     let index = |id: Option<LogId>| id.map(|id| LogIndex(id.index()));

@@ -27,9 +27,9 @@ use crate::{
 
 /// Fills the gaps between the entries that the suite applies with blank ones. Raft applies entries without gaps, and
 /// the state machine checks that.
-struct WithoutGaps(StateMachine);
+struct GapFiller(StateMachine);
 
-impl RaftStateMachine<TypeConfig> for WithoutGaps {
+impl RaftStateMachine<TypeConfig> for GapFiller {
     type SnapshotData = SnapshotData;
     type SnapshotBuilder = Builder;
 
@@ -73,12 +73,12 @@ impl RaftStateMachine<TypeConfig> for WithoutGaps {
     }
 }
 
-struct OnDisk;
+struct DiskStoreBuilder;
 
-impl StoreBuilder<TypeConfig, Log, WithoutGaps, TempDir> for OnDisk {
-    async fn build(&self) -> Result<(TempDir, Log, WithoutGaps), StorageError<TypeConfig>> {
-        let folder = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(folder.path()).unwrap();
+impl StoreBuilder<TypeConfig, Log, GapFiller, TempDir> for DiskStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, Log, GapFiller), StorageError<TypeConfig>> {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(dir.path()).unwrap();
         let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}")).unwrap();
         let snapshots = SnapshotStore::open(&data_dir).unwrap();
         let log = Log::new(Arc::new(log), Fatal::default());
@@ -90,18 +90,18 @@ impl StoreBuilder<TypeConfig, Log, WithoutGaps, TempDir> for OnDisk {
             Arc::new(ApplyProgress::new(super::SNAPSHOT_AFTER_BYTES)),
             FORMAT,
         );
-        Ok((folder, log, WithoutGaps(machine)))
+        Ok((dir, log, GapFiller(machine)))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn storage_passes_openraft_suite() {
-    Suite::test_all(OnDisk).await.unwrap();
+    Suite::test_all(DiskStoreBuilder).await.unwrap();
 }
 
 #[tokio::test]
 async fn apply_rejects_gaps_and_repeated_entries() {
-    let (_folder, _log, WithoutGaps(mut machine)) = OnDisk.build().await.unwrap();
+    let (_dir, _log, GapFiller(mut machine)) = DiskStoreBuilder.build().await.unwrap();
     let mut apply = async |index| {
         let blank = Record {
             log_id: log_id(1, index),

@@ -1,13 +1,14 @@
-//! Caches the newest log records in decoded form, so that apply and the replication streams don't decode them again.
+//! Caches the newest log records in decoded form, so that the state machine and the replication streams don't decode
+//! them again.
 
 use std::collections::VecDeque;
 
 use super::types::Record;
 
-/// The maximum number of records. Older ones are read from the store, which caches their bytes. Decoded records take
-/// several times as much memory.
+/// The maximum number of cached records. Decoded records take several times as much memory as encoded ones, so older
+/// records are read from the store's cache instead.
 const RECORDS_MAX: usize = 4_096;
-/// The maximum encoded size of the records. A larger record is kept alone.
+/// The maximum encoded size of the records. A single record may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 /// The number of records that stay cached after they were applied, for a follower that is slightly behind.
 const APPLIED_RECORDS_KEPT: u64 = 8;
@@ -20,7 +21,7 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    /// Adds a record with an encoded size of `bytes`. A record that doesn't follow the newest one replaces all others.
+    /// Adds a record with an encoded size of `bytes`. Clears the cache first if the record's index isn't the next one.
     pub(super) fn push(&mut self, record: Record, bytes: usize) {
         if self.end().is_some_and(|end| end != record.log_id.index()) {
             self.clear();
@@ -71,21 +72,21 @@ impl Tail {
     pub(super) fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<Record>> {
         let first = self.records.front()?.0.log_id.index();
         let skip = usize::try_from(start.checked_sub(first)?).ok()?;
-        let wanted = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-        if skip >= self.records.len() || wanted == 0 {
+        let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
+        if skip >= self.records.len() || count == 0 {
             return None;
         }
-        let mut taken = 0_usize;
-        let mut within = |bytes: usize| {
-            let first = taken == 0;
-            taken = taken.saturating_add(bytes.max(1));
-            first || taken <= max_bytes
+        let mut total_bytes = 0_usize;
+        let mut fits = |bytes: usize| {
+            let first = total_bytes == 0;
+            total_bytes = total_bytes.saturating_add(bytes.max(1));
+            first || total_bytes <= max_bytes
         };
         let records = self
             .records
             .range(skip..)
-            .take(wanted)
-            .take_while(|(_, bytes)| within(*bytes));
+            .take(count)
+            .take_while(|(_, bytes)| fits(*bytes));
         Some(records.map(|(record, _)| record.clone()).collect())
     }
 
@@ -127,7 +128,11 @@ mod tests {
         assert_eq!(indexes(tail.read(5, 20, 1_000)), Some(vec![5, 6, 7, 8, 9]));
         assert_eq!(indexes(tail.read(7, 9, 1_000)), Some(vec![7, 8]));
         assert_eq!(indexes(tail.read(6, 20, 25)), Some(vec![6, 7]));
-        assert_eq!(indexes(tail.read(6, 20, 0)), Some(vec![6]), "at least one");
+        assert_eq!(
+            indexes(tail.read(6, 20, 0)),
+            Some(vec![6]),
+            "a read returns at least one record"
+        );
         assert_eq!(indexes(tail.read(4, 20, 1_000)), None, "older records aren't cached");
         assert_eq!(indexes(tail.read(10, 20, 1_000)), None);
         assert_eq!(indexes(tail.read(6, 6, 1_000)), None);
@@ -145,7 +150,7 @@ mod tests {
         assert_eq!(
             indexes(tail.read(20, 30, 1_000)),
             Some(vec![20]),
-            "a gap replaces the older records"
+            "a gap clears the cache"
         );
         assert_eq!(indexes(tail.read(8, 30, 1_000)), None);
     }
@@ -155,6 +160,6 @@ mod tests {
         let mut tail = tail(0..RECORDS_MAX as u64 + 5);
         assert_eq!(tail.records.len(), RECORDS_MAX);
         tail.push(record(RECORDS_MAX as u64 + 5), BYTES_MAX + 1);
-        assert_eq!(tail.records.len(), 1, "a record above the limit is kept alone");
+        assert_eq!(tail.records.len(), 1, "an oversized record evicts all others");
     }
 }

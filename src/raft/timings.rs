@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-/// The default number of log records to keep behind a snapshot.
+/// The default number of log records to retain before the snapshot index.
 pub const KEPT_BEHIND_SNAPSHOT: u64 = 100_000;
 /// The default number of bytes of log after which a snapshot is due.
 pub const SNAPSHOT_AFTER_BYTES: u64 = 8 << 20;
 
-/// The timings that determine how soon a silent leader is replaced.
+/// The heartbeat interval and the election timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     /// The interval between a leader's heartbeats.
@@ -20,7 +20,7 @@ pub struct Timings {
 
 impl Timings {
     /// Returns the time after which an unresponsive node is presumed dead.
-    pub(super) fn silence(&self) -> Duration {
+    pub(super) fn liveness_timeout(&self) -> Duration {
         self.election_max * 2
     }
 }

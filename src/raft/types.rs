@@ -27,10 +27,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 
-#[allow(
-    deprecated,
-    reason = "it moved to a crate that is a dependency of openraft, not of Roster"
-)]
+#[allow(deprecated, reason = "TokioRuntime moved to a crate that isn't a direct dependency")]
 type Runtime = openraft::impls::TokioRuntime;
 
 impl RaftTypeConfig for TypeConfig {
@@ -72,7 +69,7 @@ pub(super) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeader::new(term), index)
 }
 
-/// A member's name and addresses, as openraft stores them. The default, which is empty, belongs to no real node.
+/// A member's name and addresses, as openraft stores them. The default value is an empty placeholder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NodeAddress {
     pub(super) name: String,
@@ -80,7 +77,7 @@ pub(crate) struct NodeAddress {
     pub(super) client_address: String,
 }
 
-/// An entry in the log. The store, the replication streams and apply share one copy of it.
+/// An entry in the log. The store, the replication streams and the state machine share one copy of it.
 #[derive(Clone)]
 pub(crate) struct LogEntry(Arc<Shared>);
 
@@ -155,7 +152,7 @@ impl fmt::Display for LogEntry {
     }
 }
 
-/// Sends a result to the caller that proposed, unless that caller no longer waits.
+/// Sends the result of a proposal to its caller.
 pub(crate) struct ProposalResponder<T>(oneshot::Sender<T>);
 
 impl<T> ProposalResponder<T> {
@@ -167,6 +164,6 @@ impl<T> ProposalResponder<T> {
 
 impl<T: Send + 'static> Responder<TypeConfig, T> for ProposalResponder<T> {
     fn on_complete(self, result: T) {
-        let _left = self.0.send(result);
+        let _ = self.0.send(result);
     }
 }

@@ -8,12 +8,11 @@ use super::{
 };
 use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision};
 
-/// The maximum number of instances that one entry removes because their leases are due. A lease without instances
-/// counts as one. At least one lease expires, however many instances it holds.
+/// The maximum number of instances that lease expiry removes per log entry. A lease without instances counts as one. At
+/// least one lease expires, however many instances it has.
 ///
-/// The other leases wait for the next entries, so that a mass expiry doesn't delay the entries behind it. With a limit
-/// of 1,000, a renewal behind such an entry took three times as long as usual. The limit affects the state, so it must
-/// be the same on all nodes.
+/// The remaining leases expire in later entries, so that a mass expiry doesn't stall the log. A limit of 1,000 tripled
+/// the latency of renewals during a mass expiry. The limit affects the state, so it must be the same on all nodes.
 pub const REMOVALS_PER_ENTRY: u32 = 250;
 
 /// The state machine: the current [`State`], and indexes that are derived from it.
@@ -21,7 +20,7 @@ pub const REMOVALS_PER_ENTRY: u32 = 250;
 pub struct Registry {
     state: State,
     expiry_heap: ExpiryHeap,
-    index: RequestIndex,
+    request_index: RequestIndex,
 }
 
 impl Registry {
@@ -34,40 +33,40 @@ impl Registry {
     /// Creates a registry that continues from a restored state.
     #[must_use]
     pub fn from_state(state: State) -> Self {
-        let expiry_heap = ExpiryHeap::of(&state.leases);
-        let index = RequestIndex::of(&state.requests);
+        let expiry_heap = ExpiryHeap::from_leases(&state.leases);
+        let request_index = RequestIndex::from_requests(&state.requests);
         Self {
             state,
             expiry_heap,
-            index,
+            request_index,
         }
     }
 
     /// Applies an entry. The result depends on nothing but the state and the entry.
     ///
-    /// 1. Lease time becomes the greater of its current value and the stamp. Renewals extend their leases from lease
-    ///    time, not from the stamp, because a new leader's stamp can be lower.
-    /// 2. Leases whose deadline is before lease time expire in the order of (deadline, id), within
-    ///    [`REMOVALS_PER_ENTRY`]. A lease that has to wait is still alive: it is listed and can be renewed.
-    /// 3. The commands run, except repeated attempts of requests that were applied before.
+    /// 1. Lease time advances to the entry's timestamp, but never goes back. Renewals count from lease time, because a
+    ///    new leader's timestamp can be older.
+    /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is deferred
+    ///    is still listed and can be renewed.
+    /// 3. The commands run, except retries of requests that were applied before.
     pub fn apply(&mut self, entry: &Entry) -> Applied {
         let state = &mut self.state;
         state.clock = state.clock.max(entry.stamp);
         let renewals = state.leases.renew(&entry.renewals, state.clock);
         state.fences.drop_expired(state.clock);
         let (clock, limit) = (state.clock, state.settings.max_remembered_requests);
-        state.requests.forget(&mut self.index, clock, limit);
+        state.requests.evict(&mut self.request_index, clock, limit);
         let mut applier = Applier {
             state,
             expiry_heap: &mut self.expiry_heap,
-            index: &mut self.index,
+            request_index: &mut self.request_index,
             wall_ms: entry.wall_ms,
             changes: Vec::with_capacity(entry.requests.len()),
         };
         applier.expire_leases();
         let replies = entry.requests.iter().map(|request| applier.run(request)).collect();
         let changes = applier.changes;
-        self.expiry_heap.trim(&self.state.leases);
+        self.expiry_heap.compact(&self.state.leases);
         Applied {
             renewals,
             replies,
@@ -90,14 +89,14 @@ impl Registry {
     }
 }
 
-/// The state while one entry is applied, and the changes that the entry has made so far.
+/// Applies a single entry and collects its changes.
 ///
 /// There is no rollback: a command must finish all checks that can reject it before it changes the state.
 #[derive(Debug)]
 pub(super) struct Applier<'a> {
     pub(super) state: &'a mut State,
     pub(super) expiry_heap: &'a mut ExpiryHeap,
-    pub(super) index: &'a mut RequestIndex,
+    pub(super) request_index: &'a mut RequestIndex,
     /// The leader's wall clock, in Unix milliseconds. For information only.
     pub(super) wall_ms: u64,
     pub(super) changes: Vec<Change>,
@@ -143,8 +142,7 @@ impl Applier<'_> {
         self.state.revision.next()
     }
 
-    /// Inserts or replaces a record at its `mod_revision`, and removes the fence at its key. From then on, the record
-    /// itself rejects old incarnations.
+    /// Upserts a record and removes its key's fence. The record's incarnation now serves to reject older ones.
     pub(super) fn put(&mut self, instance: Instance) -> Arc<Instance> {
         let instance = Arc::new(instance);
         self.state.fences.remove(instance.key());
@@ -160,9 +158,9 @@ impl Applier<'_> {
 
     /// Removes a record, which must have been detached from its lease, and leaves a fence.
     ///
-    /// After a deregistration, the fence rejects incarnations up to the record's or `deregistered_incarnation`, whichever is
-    /// greater. After a lease expires or is revoked, the fence rejects only incarnations below the record's, because
-    /// the owner may still be running and register again.
+    /// After a deregistration, the fence rejects incarnations up to the record's or `deregistered_incarnation`,
+    /// whichever is greater. After a lease expires or is revoked, the fence rejects only incarnations below the
+    /// record's, because the owner may still be running and register again.
     pub(super) fn remove(&mut self, revision: Revision, key: &InstanceKey, removal: Removal) {
         let Some(before) = self.state.remove(key) else {
             return;
@@ -209,8 +207,8 @@ pub(super) struct Removal {
 }
 
 impl State {
-    /// Rejects an incarnation that a later one has superseded. `record` is the current record at the key. Commands that
-    /// may omit the incarnation must call this only if they have one.
+    /// Rejects a stale incarnation. `record` is the key's current record. If a command's incarnation is optional and
+    /// unset, the caller must skip this check.
     pub(super) fn check_fence(
         &self,
         record: Option<&Instance>,
@@ -219,7 +217,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let fence = match record {
             Some(record) => Some(record.spec.incarnation).filter(|current| incarnation < *current),
-            None => self.fences.at(key, self.clock).filter(|fence| incarnation <= *fence),
+            None => self.fences.get(key, self.clock).filter(|fence| incarnation <= *fence),
         };
         fence.map_or(Ok(()), |current| {
             Err(Rejection::Fenced {
@@ -253,14 +251,14 @@ mod tests {
         model::{Hold, LeaseId, Revision},
         registry::{
             Command, Register, RenewalOutcome,
-            fixture::{RegistryHarness, key, own, shared, spec, ttl},
+            fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
         },
     };
 
     #[test]
-    fn lease_ends_after_its_deadline() {
+    fn lease_expires_after_its_deadline() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(5_000_000_000)));
         assert!(harness.advance_to(5_000).is_empty());
         assert_eq!(harness.advance_to(5_001), [key("api/a")]);
@@ -268,9 +266,9 @@ mod tests {
     }
 
     #[test]
-    fn renewal_in_the_ending_entry_saves_the_lease() {
+    fn renewals_apply_before_expiry_within_an_entry() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         harness.now_ms = 7_000;
         let renewed = RenewalOutcome::Renewed {
             ttl: ttl(5),
@@ -286,9 +284,9 @@ mod tests {
     }
 
     #[test]
-    fn lower_stamp_never_moves_lease_time_back() {
+    fn older_timestamp_never_moves_lease_time_back() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         harness.advance_to(4_000);
         harness.now_ms = 1_000;
         harness.renew(LeaseId(1));
@@ -298,30 +296,30 @@ mod tests {
     }
 
     #[test]
-    fn due_leases_end_by_deadline_then_id() {
+    fn leases_expire_by_deadline_then_id() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/c"), own(3)).unwrap();
-        harness.register(spec("api/b"), own(2)).unwrap();
-        harness.register(spec("api/a"), own(3)).unwrap();
+        harness.register(spec("api/c"), own_lease(3)).unwrap();
+        harness.register(spec("api/b"), own_lease(2)).unwrap();
+        harness.register(spec("api/a"), own_lease(3)).unwrap();
         assert_eq!(harness.advance_to(9_000), [key("api/b"), key("api/c"), key("api/a")]);
         let revisions: Vec<u64> = harness.changes.iter().map(|change| change.revision.0).collect();
         assert_eq!(revisions, [4, 5, 6]);
     }
 
     #[test]
-    fn due_leases_beyond_the_limit_stay_alive() {
+    fn expiry_beyond_the_limit_is_deferred() {
         let mut harness = RegistryHarness::default();
-        let many = u64::from(REMOVALS_PER_ENTRY) + 1;
+        let count = u64::from(REMOVALS_PER_ENTRY) + 1;
         let register = |n: u64| {
             Command::Register(Register {
                 instance: spec(&format!("api/i{n:05}")),
-                hold: own(2),
+                hold: own_lease(2),
                 expected_mod_revision: None,
             })
         };
-        harness.apply(&[], (0..many).map(register).collect());
+        harness.apply(&[], (0..count).map(register).collect());
         assert_eq!(harness.advance_to(3_000).len(), REMOVALS_PER_ENTRY as usize);
-        let last = LeaseId(many);
+        let last = LeaseId(count);
         assert!(
             harness
                 .registry
@@ -330,27 +328,27 @@ mod tests {
         );
         assert!(
             matches!(harness.renew(last), RenewalOutcome::Renewed { .. }),
-            "a due lease that hasn't ended can be renewed"
+            "an overdue lease can be renewed until it is removed"
         );
         assert!(harness.advance_to(5_000).is_empty());
         assert_eq!(harness.advance_to(5_001).len(), 1);
     }
 
     #[test]
-    fn large_lease_ends_in_one_revision() {
+    fn large_lease_expires_in_one_revision() {
         let mut harness = RegistryHarness::default();
         let lease = harness.grant(2);
-        let many = REMOVALS_PER_ENTRY as usize + 500;
+        let count = REMOVALS_PER_ENTRY as usize + 500;
         let register = |n: usize| {
             Command::Register(Register {
                 instance: spec(&format!("api/i{n:05}")),
-                hold: shared(lease),
+                hold: shared_lease(lease),
                 expected_mod_revision: None,
             })
         };
-        harness.apply(&[], (0..many).map(register).collect());
-        harness.register(spec("web/a"), own(2)).unwrap();
-        assert_eq!(harness.advance_to(3_000).len(), many);
+        harness.apply(&[], (0..count).map(register).collect());
+        harness.register(spec("web/a"), own_lease(2)).unwrap();
+        assert_eq!(harness.advance_to(3_000).len(), count);
         assert!(
             harness
                 .changes
@@ -367,12 +365,12 @@ mod tests {
             lease_id: None,
             ttl: ttl(2),
         };
-        let (limit, budget) = (REMOVALS_PER_ENTRY as usize, 100);
-        harness.apply(&[], vec![grant; limit + budget]);
+        let (limit, excess) = (REMOVALS_PER_ENTRY as usize, 100);
+        harness.apply(&[], vec![grant; limit + excess]);
         assert!(harness.advance_to(3_000).is_empty());
-        assert_eq!(harness.registry.state().lease_count(), budget);
+        assert_eq!(harness.registry.state().lease_count(), excess);
         // Each grant and each expiry creates a revision.
-        let changes = 2 * limit + budget;
+        let changes = 2 * limit + excess;
         assert_eq!(harness.revision(), Revision(changes as u64));
     }
 
@@ -389,7 +387,7 @@ mod tests {
         let applied = harness.apply(
             &[LeaseId(1)],
             vec![
-                register(own(5)),
+                register(own_lease(5)),
                 Command::RevokeLease { lease_id: LeaseId(1) },
                 register(Hold::Permanent),
             ],
@@ -407,7 +405,7 @@ mod tests {
     #[test]
     fn restored_registry_continues_with_the_same_deadlines() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         harness.now_ms = 3_000;
         harness.renew(LeaseId(1));
         let mut restored = RegistryHarness {

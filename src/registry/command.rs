@@ -14,9 +14,9 @@ use crate::model::{
 /// A log entry: a batch of renewals and requests, and the lease time at which the leader proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// The reading of the leader's lease clock, taken after the last renewal and command of the entry was collected.
+    /// The lease timestamp. The leader reads its lease clock after collecting the entry's renewals and commands.
     pub stamp: LeaseTime,
-    /// The reading of the leader's wall clock, in Unix milliseconds. For information only.
+    /// The leader's wall-clock time, in Unix milliseconds. For information only.
     pub wall_ms: u64,
     /// The leases to renew, in ascending order and without duplicates.
     pub renewals: Vec<LeaseId>,
@@ -27,7 +27,7 @@ pub struct Entry {
 /// A command with the request id that deduplicates its retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The id that all attempts of a call share. Only the first attempt takes effect. Without an id, all do.
+    /// The id that deduplicates retries. Without an id, every attempt is applied.
     pub id: Option<RequestId>,
     /// A checksum of the command, set if there is an id. Detects the reuse of an id for a different call.
     pub checksum: u32,
@@ -45,7 +45,7 @@ impl From<Command> for Request {
     }
 }
 
-/// A write.
+/// A write to the registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Registers an instance, or replaces its record.
@@ -90,7 +90,7 @@ impl Command {
 pub struct Register {
     /// The fields that the owner sets.
     pub instance: InstanceSpec,
-    /// The lease, if any, that will hold the instance.
+    /// The lease to attach the instance to, if any.
     pub hold: Hold,
     /// The `mod_revision` that the record must have, or 0 if the record must not exist.
     pub expected_mod_revision: Option<Revision>,
@@ -101,7 +101,7 @@ pub struct Register {
 pub struct BatchRegister {
     /// The instances, whose keys must differ; at most [`BATCH_MAX`](crate::model::limits::BATCH_MAX).
     pub instances: Vec<InstanceSpec>,
-    /// A shared lease, or permanent. [`Hold::Own`] is rejected.
+    /// The lease to attach the instances to, if any. [`Hold::Own`] is rejected.
     pub hold: Hold,
 }
 
@@ -118,15 +118,15 @@ pub struct Update {
     pub version: Option<String>,
     /// The tags to add.
     pub add_tags: BTreeSet<String>,
-    /// The tags to remove, before others are added.
+    /// The tags to remove. Removals apply before additions.
     pub remove_tags: BTreeSet<String>,
     /// The metadata entries to set.
     pub set_metadata: BTreeMap<String, String>,
-    /// The metadata keys to remove, before entries are set.
+    /// The metadata keys to remove. Removals apply before `set_metadata`.
     pub remove_metadata: BTreeSet<String>,
     /// The `mod_revision` that the record must have, if set.
     pub expected_mod_revision: Option<Revision>,
-    /// The owner's incarnation. The command is rejected if the record's is greater. 0 skips the check.
+    /// The owner's incarnation. The command is rejected if the record has a newer incarnation. 0 skips the check.
     pub incarnation: Incarnation,
 }
 
@@ -137,9 +137,9 @@ pub struct Deregister {
     pub key: InstanceKey,
     /// The `mod_revision` that the record must have, if set.
     pub expected_mod_revision: Option<Revision>,
-    /// The owner's incarnation. The command is rejected if the record's is greater. 0 skips the check.
+    /// The owner's incarnation. The command is rejected if the record has a newer incarnation. 0 skips the check.
     pub incarnation: Incarnation,
-    /// If set, the instance is removed only if this lease holds it.
+    /// If set, the instance is removed only if it is attached to this lease.
     pub lease_id: Option<LeaseId>,
 }
 
@@ -150,7 +150,7 @@ pub struct Applied {
     pub renewals: Vec<RenewalOutcome>,
     /// The replies to the entry's commands, in the same order.
     pub replies: Vec<CommandReply>,
-    /// The changes in the order of (revision, key).
+    /// The changes ordered by (revision, key).
     pub changes: Vec<Change>,
     /// The registry's revision after the entry.
     pub revision: Revision,
@@ -204,7 +204,7 @@ pub enum Outcome {
     },
     /// The outcome of a Deregister.
     Deregistered {
-        /// True if the instance existed, and was held by the lease that the command named, if any.
+        /// True if the instance was removed. False if it didn't exist or wasn't attached to the given lease.
         existed: bool,
     },
     /// The outcome of a GrantLease.
@@ -234,7 +234,7 @@ pub enum RegisterEffect {
     Changed,
     /// The instance existed with the same record. Only its lease was renewed.
     Unchanged,
-    /// The instance existed under another lease, or permanently, and this Register took it over.
+    /// The instance existed and moved to another lease, or between leased and permanent.
     TookOver,
 }
 
@@ -264,15 +264,12 @@ pub enum RemoveReason {
 
 impl Change {
     /// Returns the record's key.
-    ///
-    /// # Panics
-    /// Never panics, because each change has a record before or after it.
     #[must_use]
     pub fn key(&self) -> &InstanceKey {
         self.after
             .as_ref()
             .or(self.before.as_ref())
-            .expect("a change has a record before or after it")
+            .expect("either `before` or `after` is set")
             .key()
     }
 }

@@ -6,8 +6,8 @@ use super::{
 };
 
 impl Applier<'_> {
-    /// Removes a record together with its own lease. It isn't an error if the record doesn't exist, or if the lease
-    /// that the command names doesn't hold it.
+    /// Removes an instance, and its lease unless the lease is shared. It isn't an error if the instance doesn't exist
+    /// or isn't attached to `command.lease_id`.
     pub(super) fn deregister(&mut self, command: &Deregister) -> Result<Outcome, Rejection> {
         let key = &command.key;
         let Some(record) = self.state.instance(key).cloned() else {
@@ -40,7 +40,7 @@ impl Applier<'_> {
     /// Only raises an existing fence, so that deregistering an instance that never existed leaves nothing behind.
     fn fence_expired_instance(&mut self, command: &Deregister) {
         let clock = self.state.clock;
-        let existing = self.state.fences.at(&command.key, clock);
+        let existing = self.state.fences.get(&command.key, clock);
         if existing.is_some_and(|fence| fence < command.incarnation) && command.lease_id.is_none() {
             let limit = self.state.settings.max_fences;
             self.state.fences.raise(&command.key, command.incarnation, clock, limit);
@@ -55,7 +55,7 @@ mod tests {
         model::{LeaseId, Revision},
         registry::{
             Command, RegisterEffect,
-            fixture::{RegistryHarness, deregister, key, own, shared, spec, spec_with_incarnation},
+            fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec, spec_with_incarnation},
         },
     };
 
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn deregister_removes_record_and_own_lease() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         assert_eq!(run(&mut harness, deregister("api/a", 0)), Ok(true));
         assert_eq!(harness.revision(), Revision(2));
         assert_eq!(harness.registry.state().lease_count(), 0);
@@ -82,15 +82,17 @@ mod tests {
     fn deregister_keeps_the_shared_lease() {
         let mut harness = RegistryHarness::default();
         let lease = harness.grant(5);
-        harness.register(spec("api/a"), shared(lease)).unwrap();
+        harness.register(spec("api/a"), shared_lease(lease)).unwrap();
         assert_eq!(run(&mut harness, deregister("api/a", 0)), Ok(true));
         assert_eq!(harness.registry.state().lease(lease).unwrap().instances, 0);
     }
 
     #[test]
-    fn late_deregister_cannot_remove_the_successor() {
+    fn stale_deregister_cannot_remove_newer_incarnation() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec_with_incarnation("api/a", 8), own(5)).unwrap();
+        harness
+            .register(spec_with_incarnation("api/a", 8), own_lease(5))
+            .unwrap();
         assert!(matches!(
             run(&mut harness, deregister("api/a", 7)),
             Err(Rejection::Fenced { .. })
@@ -101,45 +103,47 @@ mod tests {
     #[test]
     fn deregister_with_another_lease_removes_nothing() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
-        let by = |lease| Deregister {
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
+        let with_lease = |lease| Deregister {
             lease_id: Some(LeaseId(lease)),
             ..deregister("api/a", 0)
         };
-        assert_eq!(run(&mut harness, by(9)), Ok(false));
-        assert_eq!(run(&mut harness, by(1)), Ok(true));
+        assert_eq!(run(&mut harness, with_lease(9)), Ok(false));
+        assert_eq!(run(&mut harness, with_lease(1)), Ok(true));
     }
 
     #[test]
     fn unexpected_revision_is_rejected() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
-        let at = |revision| Deregister {
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
+        let with_revision = |revision| Deregister {
             expected_mod_revision: Some(Revision(revision)),
             ..deregister("api/a", 0)
         };
         assert_eq!(
-            run(&mut harness, at(9)),
+            run(&mut harness, with_revision(9)),
             Err(Rejection::RevisionMismatch {
                 key: key("api/a"),
                 current: Revision(1)
             })
         );
-        assert_eq!(run(&mut harness, at(1)), Ok(true));
+        assert_eq!(run(&mut harness, with_revision(1)), Ok(true));
     }
 
     #[test]
     fn deregister_after_expiry_fences_the_incarnation() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
+        harness
+            .register(spec_with_incarnation("api/a", 7), own_lease(5))
+            .unwrap();
         assert_eq!(harness.advance_to(5_001), [key("api/a")]);
         assert_eq!(run(&mut harness, deregister("api/a", 7)), Ok(false));
         assert!(matches!(
-            harness.register(spec_with_incarnation("api/a", 7), own(5)),
+            harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
             Err(Rejection::Fenced { .. })
         ));
         assert_eq!(
-            harness.register(spec_with_incarnation("api/a", 8), own(5)),
+            harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
             Ok(RegisterEffect::Created)
         );
     }
@@ -149,7 +153,7 @@ mod tests {
         let mut harness = RegistryHarness::default();
         assert_eq!(run(&mut harness, deregister("api/a", 7)), Ok(false));
         assert_eq!(
-            harness.register(spec_with_incarnation("api/a", 7), own(5)),
+            harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
             Ok(RegisterEffect::Created)
         );
     }

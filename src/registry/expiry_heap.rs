@@ -15,19 +15,17 @@ use std::{
 use super::leases::Leases;
 use crate::model::{LeaseId, LeaseTime};
 
-/// The number of entries, in addition to two for each lease, at which the heap is rebuilt. It prevents frequent
-/// rebuilds while there are few leases.
-const SLACK: usize = 64;
+/// Extra stale entries to tolerate, so that a small heap isn't rebuilt too often.
+const COMPACTION_SLACK: usize = 64;
 
-/// A heap with the earliest deadline on top.
+/// A min-heap of lease deadlines.
 #[derive(Debug, Default)]
 pub(super) struct ExpiryHeap {
     heap: BinaryHeap<Reverse<(LeaseTime, LeaseId)>>,
 }
 
 impl ExpiryHeap {
-    /// Creates a heap with one entry for each lease.
-    pub(super) fn of(leases: &Leases) -> Self {
+    pub(super) fn from_leases(leases: &Leases) -> Self {
         let heap = leases
             .deadlines()
             .map(|(id, deadline)| Reverse((deadline, id)))
@@ -56,9 +54,9 @@ impl ExpiryHeap {
     }
 
     /// Rebuilds the heap if more than half of its entries are outdated.
-    pub(super) fn trim(&mut self, leases: &Leases) {
-        if self.heap.len() > 2 * leases.len() + SLACK {
-            *self = Self::of(leases);
+    pub(super) fn compact(&mut self, leases: &Leases) {
+        if self.heap.len() > 2 * leases.len() + COMPACTION_SLACK {
+            *self = Self::from_leases(leases);
         }
     }
 }
@@ -71,7 +69,7 @@ mod tests {
     use crate::{model::Ttl, registry::leases::LeaseKeys};
 
     fn grant(leases: &mut Leases, expiry_heap: &mut ExpiryHeap, deadline: u64) -> LeaseId {
-        let id = leases.take_next_id();
+        let id = leases.allocate_id();
         let ttl = Ttl::from_ms(1_000).unwrap();
         leases.insert(id, LeaseKeys::Shared(Arc::default()), ttl, LeaseTime(deadline));
         expiry_heap.push(LeaseTime(deadline), id);
@@ -101,14 +99,14 @@ mod tests {
     }
 
     #[test]
-    fn ended_leases_do_not_accumulate() {
+    fn removed_leases_do_not_accumulate() {
         let (mut leases, mut expiry_heap) = (Leases::default(), ExpiryHeap::default());
         grant(&mut leases, &mut expiry_heap, 0);
         for n in 1..10_000 {
             let id = grant(&mut leases, &mut expiry_heap, n);
             leases.remove(id);
-            expiry_heap.trim(&leases);
-            assert!(expiry_heap.heap.len() <= 2 * leases.len() + SLACK);
+            expiry_heap.compact(&leases);
+            assert!(expiry_heap.heap.len() <= 2 * leases.len() + COMPACTION_SLACK);
         }
     }
 }

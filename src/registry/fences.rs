@@ -1,8 +1,8 @@
-//! Fences, which reject old incarnations at keys that have no record.
+//! Fences: tombstones that reject stale incarnations of removed instances.
 //!
-//! A record itself rejects smaller incarnations. When the record is removed, a fence remains for [`FENCE_TTL`] of lease
-//! time, so that neither an old process nor one of its delayed messages can bring the record back. A key never has both
-//! a record and a fence.
+//! While a record exists, writes with an older incarnation are rejected. When the record is removed, a fence remains
+//! for [`FENCE_TTL`] of lease time, so that neither an old process nor one of its delayed messages can bring the record
+//! back. A key never has both a record and a fence.
 
 use std::time::Duration;
 
@@ -10,18 +10,17 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::model::{Incarnation, InstanceKey, LeaseTime};
 
-/// The lease time for which a fence outlives its record.
+/// The lifetime of a fence, in lease time.
 pub(super) const FENCE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The maximum number of expired fences that one entry drops.
-const DROPPED_PER_ENTRY: usize = 1_000;
+const MAX_DROPS_PER_ENTRY: usize = 1_000;
 
-/// The fence at one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fence {
-    /// The greatest incarnation that is rejected.
+    /// The highest incarnation that is rejected.
     pub(super) incarnation: Incarnation,
-    /// The last instant at which the fence is effective.
+    /// The lease time after which the fence expires.
     pub(super) until: LeaseTime,
 }
 
@@ -29,7 +28,7 @@ pub(super) struct Fence {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fences {
     by_key: OrdMap<InstanceKey, Fence>,
-    by_age: OrdSet<(LeaseTime, InstanceKey)>,
+    by_expiry: OrdSet<(LeaseTime, InstanceKey)>,
 }
 
 impl Fences {
@@ -37,8 +36,8 @@ impl Fences {
         self.by_key.len()
     }
 
-    /// Returns the greatest incarnation that is rejected at a key, if a fence is effective there at `clock`.
-    pub(super) fn at(&self, key: &InstanceKey, clock: LeaseTime) -> Option<Incarnation> {
+    /// Returns the highest fenced incarnation of `key`, unless the fence has expired by `clock`.
+    pub(super) fn get(&self, key: &InstanceKey, clock: LeaseTime) -> Option<Incarnation> {
         let fence = self.by_key.get(key)?;
         (fence.until >= clock).then_some(fence.incarnation)
     }
@@ -47,36 +46,35 @@ impl Fences {
     /// Beyond `limit`, the oldest fences are dropped.
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = self
-            .at(key, clock)
+            .get(key, clock)
             .map_or(incarnation, |existing| existing.max(incarnation));
         let until = clock.after(FENCE_TTL);
         self.insert(key.clone(), Fence { incarnation, until });
         while u64::try_from(self.len()).is_ok_and(|len| len > limit) {
-            let Some((_, oldest)) = self.by_age.get_min().cloned() else {
+            let Some((_, oldest)) = self.by_expiry.get_min().cloned() else {
                 return;
             };
             self.remove(&oldest);
         }
     }
 
-    /// Adds a fence, or replaces the one at its key.
     pub(super) fn insert(&mut self, key: InstanceKey, fence: Fence) {
-        if let Some(before) = self.by_key.insert(key.clone(), fence) {
-            self.by_age.remove(&(before.until, key.clone()));
+        if let Some(previous) = self.by_key.insert(key.clone(), fence) {
+            self.by_expiry.remove(&(previous.until, key.clone()));
         }
-        self.by_age.insert((fence.until, key));
+        self.by_expiry.insert((fence.until, key));
     }
 
     pub(super) fn remove(&mut self, key: &InstanceKey) {
         if let Some(fence) = self.by_key.remove(key) {
-            self.by_age.remove(&(fence.until, key.clone()));
+            self.by_expiry.remove(&(fence.until, key.clone()));
         }
     }
 
     /// Drops some of the expired fences. They have no effect, so it doesn't matter when they are dropped.
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
-        for _ in 0..DROPPED_PER_ENTRY {
-            match self.by_age.get_min() {
+        for _ in 0..MAX_DROPS_PER_ENTRY {
+            match self.by_expiry.get_min() {
                 Some((until, key)) if *until < clock => {
                     let key = key.clone();
                     self.remove(&key);
@@ -86,7 +84,7 @@ impl Fences {
         }
     }
 
-    /// Returns all fences in the order of their keys.
+    /// Returns all fences in key order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&InstanceKey, &Fence)> {
         self.by_key.iter()
     }
@@ -109,12 +107,12 @@ mod tests {
     fn fence_expires_after_a_day() {
         let mut fences = Fences::default();
         fences.raise(&key(1), Incarnation(7), LeaseTime(100), 10);
-        let end = LeaseTime(100).after(FENCE_TTL);
-        assert_eq!(fences.at(&key(1), end), Some(Incarnation(7)));
-        assert_eq!(fences.at(&key(1), LeaseTime(end.0 + 1)), None);
-        fences.drop_expired(end);
+        let expiry = LeaseTime(100).after(FENCE_TTL);
+        assert_eq!(fences.get(&key(1), expiry), Some(Incarnation(7)));
+        assert_eq!(fences.get(&key(1), LeaseTime(expiry.0 + 1)), None);
+        fences.drop_expired(expiry);
         assert_eq!(fences.len(), 1);
-        fences.drop_expired(LeaseTime(end.0 + 1));
+        fences.drop_expired(LeaseTime(expiry.0 + 1));
         assert_eq!(fences.len(), 0);
         assert_indexes_agree(&fences);
     }
@@ -124,9 +122,9 @@ mod tests {
         let mut fences = Fences::default();
         fences.raise(&key(1), Incarnation(7), LeaseTime(0), 10);
         fences.raise(&key(1), Incarnation(5), LeaseTime(1), 10);
-        assert_eq!(fences.at(&key(1), LeaseTime(1)), Some(Incarnation(7)));
+        assert_eq!(fences.get(&key(1), LeaseTime(1)), Some(Incarnation(7)));
         fences.raise(&key(1), Incarnation(9), LeaseTime(2), 10);
-        assert_eq!(fences.at(&key(1), LeaseTime(2)), Some(Incarnation(9)));
+        assert_eq!(fences.get(&key(1), LeaseTime(2)), Some(Incarnation(9)));
         assert_eq!(fences.len(), 1);
         assert_indexes_agree(&fences);
     }
@@ -137,8 +135,8 @@ mod tests {
         for n in 0..5 {
             fences.raise(&key(n), Incarnation(1), LeaseTime(n), 3);
         }
-        let left: Vec<_> = fences.iter().map(|(key, _)| key.clone()).collect();
-        assert_eq!(left, [key(2), key(3), key(4)]);
+        let remaining: Vec<_> = fences.iter().map(|(key, _)| key.clone()).collect();
+        assert_eq!(remaining, [key(2), key(3), key(4)]);
         assert_indexes_agree(&fences);
     }
 
@@ -148,15 +146,15 @@ mod tests {
         for n in 0..1_500 {
             fences.raise(&key(n), Incarnation(1), LeaseTime(0), 10_000);
         }
-        let late = LeaseTime(1).after(FENCE_TTL);
-        fences.drop_expired(late);
+        let after_expiry = LeaseTime(1).after(FENCE_TTL);
+        fences.drop_expired(after_expiry);
         assert_eq!(fences.len(), 500);
-        fences.drop_expired(late);
+        fences.drop_expired(after_expiry);
         assert_eq!(fences.len(), 0);
     }
 
     fn assert_indexes_agree(fences: &Fences) {
         let expected = fences.iter().map(|(key, fence)| (fence.until, key.clone()));
-        assert_eq!(fences.by_age, expected.collect());
+        assert_eq!(fences.by_expiry, expected.collect());
     }
 }

@@ -60,11 +60,11 @@ pub(super) fn ttl(seconds: u64) -> Ttl {
     Ttl::from_ms(seconds * 1_000).unwrap()
 }
 
-pub(super) fn own(seconds: u64) -> Hold {
+pub(super) fn own_lease(seconds: u64) -> Hold {
     Hold::Own { ttl: ttl(seconds) }
 }
 
-pub(super) fn shared(lease_id: LeaseId) -> Hold {
+pub(super) fn shared_lease(lease_id: LeaseId) -> Hold {
     Hold::Shared { lease_id }
 }
 

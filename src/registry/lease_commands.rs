@@ -22,7 +22,7 @@ impl Applier<'_> {
                 }
                 let instances = lease.instances;
                 self.renew_with_ttl(lease_id, ttl);
-                return Ok(granted(lease_id, ttl, instances));
+                return Ok(shared_lease_info(lease_id, ttl, instances));
             }
         }
         let limit = self.state.settings.max_leases;
@@ -30,9 +30,9 @@ impl Applier<'_> {
             return Err(Rejection::TooManyLeases { limit });
         }
         self.state.revision = self.next_revision();
-        let lease_id = lease_id.unwrap_or_else(|| self.state.leases.take_next_id());
+        let lease_id = lease_id.unwrap_or_else(|| self.state.leases.allocate_id());
         self.insert_lease(lease_id, LeaseKeys::Shared(Arc::default()), ttl);
-        Ok(granted(lease_id, ttl, 0))
+        Ok(shared_lease_info(lease_id, ttl, 0))
     }
 
     /// Revokes a lease and removes its instances. It isn't an error if the lease doesn't exist.
@@ -53,13 +53,13 @@ impl Applier<'_> {
 
     /// Renews a lease, and changes its TTL if it differs.
     pub(super) fn renew_with_ttl(&mut self, id: LeaseId, ttl: Ttl) {
-        if let Some(earlier) = self.state.leases.renew_with_ttl(id, ttl, self.state.clock) {
-            self.expiry_heap.push(earlier, id);
+        if let Some(earlier_deadline) = self.state.leases.renew_with_ttl(id, ttl, self.state.clock) {
+            self.expiry_heap.push(earlier_deadline, id);
         }
     }
 }
 
-fn granted(lease_id: LeaseId, ttl: Ttl, instances: u32) -> LeaseInfo {
+fn shared_lease_info(lease_id: LeaseId, ttl: Ttl, instances: u32) -> LeaseInfo {
     LeaseInfo {
         lease_id,
         ttl,
@@ -76,11 +76,11 @@ mod tests {
         model::Revision,
         registry::{
             Command, RenewalOutcome,
-            fixture::{RegistryHarness, key, own, shared, spec, ttl},
+            fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
         },
     };
 
-    const MINE: LeaseId = LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 5);
+    const CHOSEN_ID: LeaseId = LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 5);
 
     fn grant(harness: &mut RegistryHarness, lease_id: LeaseId, seconds: u64) -> Result<Outcome, Rejection> {
         harness.run(Command::GrantLease {
@@ -99,40 +99,43 @@ mod tests {
     #[test]
     fn repeated_grant_renews_without_new_revision() {
         let mut harness = RegistryHarness::default();
-        grant(&mut harness, MINE, 5).unwrap();
+        grant(&mut harness, CHOSEN_ID, 5).unwrap();
         assert_eq!(harness.revision(), Revision(1));
         harness.now_ms = 4_000;
-        let Ok(Outcome::Granted(lease)) = grant(&mut harness, MINE, 5) else {
+        let Ok(Outcome::Granted(lease)) = grant(&mut harness, CHOSEN_ID, 5) else {
             panic!("the second grant must succeed");
         };
         assert_eq!(lease.remaining, ttl(5).as_duration());
         assert_eq!(harness.revision(), Revision(1));
         harness.advance_to(9_000);
-        assert!(harness.registry.state().lease(MINE).is_some());
+        assert!(harness.registry.state().lease(CHOSEN_ID).is_some());
         harness.advance_to(9_001);
-        assert_eq!(harness.registry.state().lease(MINE), None);
-        assert_eq!(harness.revision(), Revision(2), "the end of a lease creates a revision");
-        assert!(grant(&mut harness, MINE, 7).is_ok(), "a caller can use its id again");
+        assert_eq!(harness.registry.state().lease(CHOSEN_ID), None);
+        assert_eq!(harness.revision(), Revision(2), "lease expiry creates a revision");
+        assert!(
+            grant(&mut harness, CHOSEN_ID, 7).is_ok(),
+            "a caller can use its id again"
+        );
     }
 
     #[test]
     fn grant_with_another_ttl_is_rejected() {
         let mut harness = RegistryHarness::default();
-        grant(&mut harness, MINE, 5).unwrap();
-        let fence = Rejection::LeaseExists {
-            lease_id: MINE,
+        grant(&mut harness, CHOSEN_ID, 5).unwrap();
+        let rejection = Rejection::LeaseExists {
+            lease_id: CHOSEN_ID,
             ttl: ttl(5),
         };
-        assert_eq!(grant(&mut harness, MINE, 6), Err(fence));
+        assert_eq!(grant(&mut harness, CHOSEN_ID, 6), Err(rejection));
     }
 
     #[test]
     fn callers_cannot_choose_sequential_ids() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         for id in [0, 1, 2, LeaseId::FIRST_CALLER_CHOSEN.0 - 1, 1 << 63, u64::MAX] {
-            let fence = grant(&mut harness, LeaseId(id), 5);
-            assert!(matches!(fence, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
+            let result = grant(&mut harness, LeaseId(id), 5);
+            assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
         }
     }
 
@@ -149,7 +152,7 @@ mod tests {
         let mut harness = RegistryHarness::default();
         let lease = harness.grant(5);
         for name in ["web/b", "api/z", "web/a"] {
-            harness.register(spec(name), shared(lease)).unwrap();
+            harness.register(spec(name), shared_lease(lease)).unwrap();
         }
         assert_eq!(revoke(&mut harness, lease), (true, 3));
         assert_eq!(harness.revision(), Revision(5));

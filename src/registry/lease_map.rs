@@ -42,14 +42,14 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
 
     pub(super) fn get(&self, id: LeaseId) -> Option<&T> {
         match Self::page_number(id) {
-            Some(number) => self.pages.get(&number)?[Self::slot(id)].as_ref(),
+            Some(page_number) => self.pages.get(&page_number)?[Self::slot(id)].as_ref(),
             None => self.caller_chosen.get(&id),
         }
     }
 
     pub(super) fn get_mut(&mut self, id: LeaseId) -> Option<&mut T> {
         match Self::page_number(id) {
-            Some(number) => Arc::make_mut(self.pages.get_mut(&number)?)[Self::slot(id)].as_mut(),
+            Some(page_number) => Arc::make_mut(self.pages.get_mut(&page_number)?)[Self::slot(id)].as_mut(),
             None => self.caller_chosen.get_mut(&id),
         }
     }
@@ -59,7 +59,7 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
     pub(super) fn update_each<R>(&mut self, ids: &[LeaseId], update: impl Fn(Option<&mut T>) -> R) -> Vec<R> {
         let mut results = Vec::with_capacity(ids.len());
         for ids in ids.chunk_by(|a, b| Self::page_number(*a) == Self::page_number(*b)) {
-            let page = Self::page_number(ids[0]).and_then(|number| self.pages.get_mut(&number));
+            let page = Self::page_number(ids[0]).and_then(|page_number| self.pages.get_mut(&page_number));
             match page.map(Arc::make_mut) {
                 Some(page) => results.extend(ids.iter().map(|id| update(page[Self::slot(*id)].as_mut()))),
                 None => results.extend(ids.iter().map(|id| update(self.caller_chosen.get_mut(id)))),
@@ -70,10 +70,10 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
 
     pub(super) fn insert(&mut self, id: LeaseId, value: T) {
         let previous = match Self::page_number(id) {
-            Some(number) => {
+            Some(page_number) => {
                 let page = self
                     .pages
-                    .entry(number)
+                    .entry(page_number)
                     .or_insert_with(|| Arc::new([const { None }; SLOTS]));
                 Arc::make_mut(page)[Self::slot(id)].replace(value)
             }
@@ -84,11 +84,11 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
 
     pub(super) fn remove(&mut self, id: LeaseId) -> Option<T> {
         let value = match Self::page_number(id) {
-            Some(number) => {
-                let page = Arc::make_mut(self.pages.get_mut(&number)?);
+            Some(page_number) => {
+                let page = Arc::make_mut(self.pages.get_mut(&page_number)?);
                 let value = page[Self::slot(id)].take()?;
                 if page.iter().all(Option::is_none) {
-                    self.pages.remove(&number);
+                    self.pages.remove(&page_number);
                 }
                 value
             }
@@ -101,8 +101,8 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
     /// Returns the entries whose id is greater than `after`, in ascending order.
     pub(super) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &T)> {
         let first_page = after.map_or(0, |id| id.0 / SLOTS as u64);
-        let sequential = self.pages.range(first_page..).flat_map(|(number, page)| {
-            let ids = (number * SLOTS as u64..).map(LeaseId);
+        let sequential = self.pages.range(first_page..).flat_map(|(page_number, page)| {
+            let ids = (page_number * SLOTS as u64..).map(LeaseId);
             ids.zip(page.iter())
                 .filter_map(|(id, value)| Some((id, value.as_ref()?)))
         });

@@ -1,7 +1,7 @@
 //! All leases, with their instances and deadlines.
 //!
-//! An *own lease* is created with one instance and is removed when it no longer holds that instance. A *shared lease*
-//! is granted separately, can hold any number of instances, and stays alive without any.
+//! A dedicated lease (`own_lease` in the API) is created for one instance and removed when that instance is detached. A
+//! shared lease is granted separately and can have any number of instances, including none.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::model::{InstanceKey, LeaseId, LeaseTime, Ttl};
 /// The part of a lease that a renewal reads and writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lease {
-    /// The last instant at which the lease is certainly alive.
+    /// The lease time after which the lease may expire.
     pub(super) deadline: LeaseTime,
     pub(super) ttl: Ttl,
     /// The number of instances that are attached to the lease.
@@ -44,10 +44,10 @@ impl LeaseKeys {
     }
 }
 
-/// All leases, and the next id in sequence.
+/// The lease table and its id counter.
 ///
-/// The keys are in a separate map, so that renewals, by far the most frequent writes, don't copy them. The page sizes
-/// fill allocations of 256 and 1,024 bytes.
+/// The keys are in a separate map, so that renewals, by far the most frequent writes, don't copy them. The slot counts
+/// are chosen so that pages fill allocations of 256 and 1,024 bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Leases {
     next_id: LeaseId,
@@ -62,7 +62,6 @@ impl Default for Leases {
 }
 
 impl Leases {
-    /// Creates an empty set of leases. The next lease in sequence gets this id.
     pub(super) fn with_next_id(next_id: LeaseId) -> Self {
         Self {
             next_id,
@@ -71,7 +70,6 @@ impl Leases {
         }
     }
 
-    /// Returns the id that the next lease in sequence will get.
     pub(super) fn next_id(&self) -> LeaseId {
         self.next_id
     }
@@ -80,29 +78,26 @@ impl Leases {
         self.keys.len()
     }
 
-    /// Returns the keys of a lease's instances, if the lease exists.
     pub(super) fn keys(&self, id: LeaseId) -> Option<&LeaseKeys> {
         self.keys.get(id)
     }
 
-    /// Returns a lease, if it exists.
     pub(super) fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.deadlines.get(id)
     }
 
-    /// Returns the leases that come after `after`, in the order of their ids.
+    /// Returns the leases following `after`, ordered by id.
     pub(super) fn after(&self, after: Option<LeaseId>) -> impl Iterator<Item = (LeaseId, &LeaseKeys, &Lease)> {
         let leases = self.keys.after(after).zip(self.deadlines.after(after));
         leases.map(|((id, keys), (_, lease))| (id, keys, lease))
     }
 
-    /// Returns the deadlines of all leases, in the order of their ids.
+    /// Returns the deadlines of all leases, ordered by id.
     pub(super) fn deadlines(&self) -> impl Iterator<Item = (LeaseId, LeaseTime)> {
         self.deadlines.after(None).map(|(id, lease)| (id, lease.deadline))
     }
 
-    /// Assigns the next id in sequence.
-    pub(super) fn take_next_id(&mut self) -> LeaseId {
+    pub(super) fn allocate_id(&mut self) -> LeaseId {
         let id = self.next_id;
         self.next_id = LeaseId(id.0 + 1);
         id
@@ -146,35 +141,35 @@ impl Leases {
     /// which only happens with a shorter TTL.
     pub(super) fn renew_with_ttl(&mut self, id: LeaseId, ttl: Ttl, clock: LeaseTime) -> Option<LeaseTime> {
         let lease = self.deadlines.get_mut(id)?;
-        let before = lease.deadline;
+        let old_deadline = lease.deadline;
         lease.ttl = ttl;
         lease.deadline = clock.after(ttl.as_duration());
-        (lease.deadline < before).then_some(lease.deadline)
+        (lease.deadline < old_deadline).then_some(lease.deadline)
     }
 
     /// Adds an instance to a shared lease.
     pub(super) fn attach(&mut self, id: LeaseId, key: InstanceKey) {
         if let Some(LeaseKeys::Shared(keys)) = self.keys.get_mut(id) {
             Arc::make_mut(keys).insert(key);
-            self.recount(id);
+            self.update_instance_count(id);
         }
     }
 
-    /// Removes an instance from a lease. An own lease is removed with its instance.
+    /// Detaches an instance from a lease, and removes the lease unless it is shared.
     pub(super) fn detach(&mut self, id: LeaseId, key: &InstanceKey) {
         match self.keys.get_mut(id) {
-            Some(LeaseKeys::Own(own)) if own == key => {
+            Some(LeaseKeys::Own(attached_key)) if attached_key == key => {
                 self.remove(id);
             }
             Some(LeaseKeys::Shared(keys)) => {
                 Arc::make_mut(keys).remove(key);
-                self.recount(id);
+                self.update_instance_count(id);
             }
             Some(LeaseKeys::Own(_)) | None => {}
         }
     }
 
-    fn recount(&mut self, id: LeaseId) {
+    fn update_instance_count(&mut self, id: LeaseId) {
         let instances = self.keys.get(id).map_or(0, LeaseKeys::len);
         if let Some(lease) = self.deadlines.get_mut(id) {
             lease.instances = instances;
@@ -200,12 +195,12 @@ mod tests {
     }
 
     #[test]
-    fn own_lease_ends_with_its_instance() {
+    fn own_lease_is_removed_with_its_instance() {
         let mut leases = Leases::default();
-        let id = leases.take_next_id();
+        let id = leases.allocate_id();
         leases.insert(id, LeaseKeys::Own(key("a")), ttl(1_000), LeaseTime(9));
         leases.detach(id, &key("b"));
-        assert_eq!(leases.len(), 1, "the lease never held b");
+        assert_eq!(leases.len(), 1, "b was never attached to the lease");
         leases.detach(id, &key("a"));
         assert_eq!(leases.len(), 0);
         assert_eq!(leases.get(id), None);
@@ -214,7 +209,7 @@ mod tests {
     #[test]
     fn shared_lease_survives_without_instances() {
         let mut leases = Leases::default();
-        let id = leases.take_next_id();
+        let id = leases.allocate_id();
         leases.insert(id, LeaseKeys::Shared(Arc::default()), ttl(1_000), LeaseTime(9));
         leases.attach(id, key("b"));
         leases.attach(id, key("a"));
@@ -229,7 +224,7 @@ mod tests {
     #[test]
     fn shorter_ttl_returns_the_earlier_deadline() {
         let mut leases = Leases::default();
-        let id = leases.take_next_id();
+        let id = leases.allocate_id();
         leases.insert(id, LeaseKeys::Own(key("a")), ttl(5_000), LeaseTime(5_000_000_000));
         assert_eq!(leases.renew_with_ttl(id, ttl(5_000), LeaseTime(1)), None);
         let earlier = leases.renew_with_ttl(id, ttl(1_000), LeaseTime(2));
@@ -240,8 +235,8 @@ mod tests {
     #[test]
     fn ids_are_assigned_in_sequence() {
         let mut leases = Leases::default();
-        assert_eq!(leases.take_next_id(), LeaseId(1));
-        assert_eq!(leases.take_next_id(), LeaseId(2));
+        assert_eq!(leases.allocate_id(), LeaseId(1));
+        assert_eq!(leases.allocate_id(), LeaseId(2));
         assert_eq!(leases.next_id(), LeaseId(3));
     }
 }

@@ -1,8 +1,8 @@
 //! The state machine, which applies log entries and returns replies for callers and changes for watchers.
 //!
-//! The state is in memory: instances, leases, fences, remembered requests, counts by service and namespace, the
+//! The state is in memory: instances, leases, fences, outcomes of recent requests, counts by service and namespace, the
 //! revision and lease time. *Lease time* is the replicated clock that decides expiry. Each entry advances it to the
-//! entry's *stamp*, a reading of the leader's lease clock.
+//! entry's timestamp, which comes from the leader's lease clock.
 //!
 //! Invariants:
 //!
@@ -11,8 +11,8 @@
 //! - `apply` can't fail. A command can be rejected, and then it has changed nothing.
 //! - Each command that changes something creates one revision. A command that changes nothing creates no revision and
 //!   no change.
-//! - Expiring or revoking a lease removes all of its instances in one revision, in the order of their keys.
-//! - Each instance's lease exists, and an own lease holds exactly one instance.
+//! - Expiring or revoking a lease removes all of its instances in one revision, in key order.
+//! - Each instance's lease exists, and a dedicated lease (`own_lease`) has exactly one instance.
 //!
 //! This module does no I/O, never waits, writes no logs, and depends on neither Raft, gRPC nor the encoding of records.
 //! Callers fill in the defaults of requests that specify no lease or no id, and parsing has already validated the

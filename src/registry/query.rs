@@ -18,7 +18,7 @@ use crate::model::{Instance, InstanceKey, LeaseId, LeaseInfo, Namespace, Revisio
 type Instances<'a> = Box<dyn Iterator<Item = &'a Arc<Instance>> + Send + 'a>;
 
 impl State {
-    /// Returns the selected records that come after `after`, in the order of their keys.
+    /// Returns the selected records following `after`, in key order.
     #[must_use]
     pub fn select<'a>(
         &'a self,
@@ -36,7 +36,7 @@ impl State {
         Box::new(in_scope.filter(|instance| selector.selects(instance)))
     }
 
-    /// Returns the records of one namespace and scope that come after `after`.
+    /// Returns the records of one namespace and scope following `after`.
     fn in_scope<'a>(&'a self, namespace: &'a Namespace, scope: &'a Scope, after: Option<InstanceKey>) -> Instances<'a> {
         match scope {
             Scope::Services(names) => Box::new(names.iter().flat_map(move |name| {
@@ -74,8 +74,7 @@ impl State {
         self.instances.range::<_, dyn SortKey + '_>((lower, Unbounded))
     }
 
-    /// Returns the services that come after `after`, in the order of (namespace, service). `namespace` restricts them
-    /// to one namespace.
+    /// Returns the services following `after`, ordered by (namespace, service) and optionally limited to `namespace`.
     #[must_use]
     pub fn services<'a>(
         &'a self,
@@ -86,14 +85,14 @@ impl State {
             self.summaries
                 .services(namespace, after)
                 .map(|(namespace, service, counts)| {
-                    counts.summary(namespace, service, self.newest(namespace, service, counts))
+                    counts.summary(namespace, service, self.max_mod_revision(namespace, service, counts))
                 }),
         )
     }
 
-    /// Returns the greatest `mod_revision` of a service's instances.
-    fn newest(&self, namespace: &Namespace, service: &ServiceName, counts: &ServiceCounts) -> Revision {
-        counts.newest().unwrap_or_else(|| {
+    /// Returns the highest `mod_revision` of a service's instances.
+    fn max_mod_revision(&self, namespace: &Namespace, service: &ServiceName, counts: &ServiceCounts) -> Revision {
+        counts.max_mod_revision().unwrap_or_else(|| {
             self.scan((namespace.as_str(), service.as_str(), ""), None)
                 .take_while(|(key, _)| key.service == *service && key.namespace == *namespace)
                 .map(|(_, instance)| instance.mod_revision)
@@ -102,7 +101,7 @@ impl State {
         })
     }
 
-    /// Returns the namespaces that come after `after`, in order.
+    /// Returns the namespaces following `after`, in order.
     #[must_use]
     pub fn namespaces<'a>(
         &'a self,
@@ -118,7 +117,7 @@ impl State {
         Some(self.lease_info(id, keys, self.leases.get(id)?))
     }
 
-    /// Returns the leases that come after `after`, in the order of their ids.
+    /// Returns the leases following `after`, ordered by id.
     #[must_use]
     pub fn leases<'a>(&'a self, after: Option<LeaseId>) -> Box<dyn Iterator<Item = LeaseInfo> + Send + 'a> {
         let leases = self.leases.after(after);
@@ -135,7 +134,7 @@ impl State {
         }
     }
 
-    /// Returns the keys of a lease's instances that come after `after`, in order.
+    /// Returns the keys of a lease's instances following `after`, in order.
     #[must_use]
     pub fn lease_instances<'a>(
         &'a self,

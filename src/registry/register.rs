@@ -1,8 +1,8 @@
 //! The commands Register and BatchRegister, which create and replace records.
 //!
-//! A Register takes over an instance that another lease holds, without waiting for that lease to expire. An own lease
-//! that loses its instance is removed in the same revision. A shared lease continues without the instance. A greater
-//! incarnation always gets a new own lease, because its predecessor may still renew the old one.
+//! Register takes over an instance that is attached to another lease, without waiting for that lease to expire. The old
+//! lease is removed in the same revision, unless it is shared. A newer incarnation never inherits a dedicated lease
+//! (`own_lease`), because the previous process may still renew it.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use super::{
 };
 use crate::model::{Hold, Instance, InstanceKey, InstanceSpec, LeaseId, Revision, Ttl};
 
-/// The validated form of a [`Hold`]: the lease, if any, that will hold an instance.
+/// The validated form of a [`Hold`]: the lease to attach an instance to, if any.
 #[derive(Clone, Copy, Debug)]
 enum TargetLease {
-    /// The own lease that the instance already has, whose TTL may change.
+    /// The instance's existing dedicated lease (`own_lease`), whose TTL may change.
     ExistingOwn { lease_id: LeaseId, ttl: Ttl },
-    /// A new own lease.
+    /// A new dedicated lease (`own_lease`).
     NewOwn { ttl: Ttl },
     /// An existing shared lease.
     Shared { lease_id: LeaseId, ttl: Ttl },
@@ -52,7 +52,7 @@ impl Applier<'_> {
                     problem: FieldProblem::BatchWithOwnLease,
                 });
             }
-            Hold::Shared { lease_id } => self.state.shared(lease_id)?,
+            Hold::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
             Hold::Permanent => TargetLease::Permanent,
         };
         let sorted = sort_by_key(&command.instances)?;
@@ -84,8 +84,8 @@ impl Applier<'_> {
         Ok(Outcome::BatchRegistered { changed })
     }
 
-    /// Inserts or replaces a record, and renews its lease. It can't fail, because all checks have been made. `key` is
-    /// the interned key of a new record; an existing record keeps its own.
+    /// Inserts or replaces a record, and renews its lease. The caller must have validated the command. The interned
+    /// `key` is used only if the record is new.
     fn upsert(
         &mut self,
         revision: Revision,
@@ -139,7 +139,7 @@ impl Applier<'_> {
                 Some((lease_id, ttl))
             }
             TargetLease::NewOwn { ttl } => {
-                let lease_id = self.state.leases.take_next_id();
+                let lease_id = self.state.leases.allocate_id();
                 self.insert_lease(lease_id, LeaseKeys::Own(key.clone()), ttl);
                 Some((lease_id, ttl))
             }
@@ -172,7 +172,7 @@ impl State {
         keys
     }
 
-    /// Determines the lease that will hold an instance, or rejects the request.
+    /// Resolves the lease to attach an instance to, or rejects the request.
     fn target_lease(
         &self,
         before: Option<&Instance>,
@@ -181,14 +181,16 @@ impl State {
     ) -> Result<TargetLease, Rejection> {
         match hold {
             Hold::Permanent => Ok(TargetLease::Permanent),
-            Hold::Shared { lease_id } => self.shared(lease_id),
+            Hold::Shared { lease_id } => self.resolve_shared_lease(lease_id),
             Hold::Own { ttl } => {
-                let own = before.and_then(|before| {
+                let existing_lease = before.and_then(|before| {
                     let same_incarnation = before.spec.incarnation == spec.incarnation;
-                    before.lease_id().filter(|id| same_incarnation && self.is_own(*id))
+                    before
+                        .lease_id()
+                        .filter(|id| same_incarnation && self.is_own_lease(*id))
                 });
                 Ok(
-                    own.map_or(TargetLease::NewOwn { ttl }, |lease_id| TargetLease::ExistingOwn {
+                    existing_lease.map_or(TargetLease::NewOwn { ttl }, |lease_id| TargetLease::ExistingOwn {
                         lease_id,
                         ttl,
                     }),
@@ -197,9 +199,9 @@ impl State {
         }
     }
 
-    fn shared(&self, lease_id: LeaseId) -> Result<TargetLease, Rejection> {
+    fn resolve_shared_lease(&self, lease_id: LeaseId) -> Result<TargetLease, Rejection> {
         let lease = self.leases.get(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?;
-        if self.is_own(lease_id) {
+        if self.is_own_lease(lease_id) {
             return Err(Rejection::InvalidField {
                 path: "lease_id".into(),
                 problem: FieldProblem::LeaseNotShared(lease_id),
@@ -211,7 +213,7 @@ impl State {
         })
     }
 
-    fn is_own(&self, lease_id: LeaseId) -> bool {
+    fn is_own_lease(&self, lease_id: LeaseId) -> bool {
         matches!(self.leases.keys(lease_id), Some(LeaseKeys::Own(_)))
     }
 
@@ -219,17 +221,18 @@ impl State {
     /// key.
     fn check_capacity(&self, records: &[Option<&Instance>], target: TargetLease) -> Result<(), Rejection> {
         let records = || records.iter().copied();
-        let new = records().filter(Option::is_none).count();
+        let new_count = records().filter(Option::is_none).count();
         let limit = self.settings.max_instances;
-        if new > 0 && exceeds(self.instance_count() + new, limit) {
+        if new_count > 0 && exceeds(self.instance_count() + new_count, limit) {
             return Err(Rejection::TooManyInstances { lease_id: None, limit });
         }
         match target {
             TargetLease::ExistingOwn { .. } | TargetLease::Permanent => Ok(()),
             TargetLease::NewOwn { .. } => {
-                // A takeover removes the previous own lease, which frees capacity for the new one.
+                // A takeover removes the instance's previous lease unless it is shared, which frees capacity for the
+                // new one.
                 let mut old_lease = records().flatten().filter_map(Instance::lease_id);
-                let frees_lease = old_lease.any(|id| self.is_own(id));
+                let frees_lease = old_lease.any(|id| self.is_own_lease(id));
                 let limit = self.settings.max_leases;
                 if !frees_lease && exceeds(self.lease_count() + 1, limit) {
                     return Err(Rejection::TooManyLeases { limit });
@@ -237,11 +240,11 @@ impl State {
                 Ok(())
             }
             TargetLease::Shared { lease_id, .. } => {
-                let attached = self.leases.keys(lease_id).map_or(0, LeaseKeys::len) as usize;
-                let joins = records().filter(|record| record.and_then(Instance::lease_id) != Some(lease_id));
-                let joining = joins.count();
+                let attached_count = self.leases.keys(lease_id).map_or(0, LeaseKeys::len) as usize;
+                let unattached = records().filter(|record| record.and_then(Instance::lease_id) != Some(lease_id));
+                let added_count = unattached.count();
                 let limit = self.settings.max_instances_per_lease;
-                if joining > 0 && exceeds(attached + joining, limit) {
+                if added_count > 0 && exceeds(attached_count + added_count, limit) {
                     let lease_id = Some(lease_id);
                     return Err(Rejection::TooManyInstances { lease_id, limit });
                 }

@@ -1,9 +1,9 @@
 //! The reasons why the state machine rejects commands.
 //!
-//! Remembered requests contain rejections, so rejections are part of the replicated state. They store values instead of
+//! Rejections are stored to deduplicate retries, so they are part of the replicated state. They store values instead of
 //! messages, so that releases with different wording still have the same state.
 
-use super::requests::REMEMBERED_FOR;
+use super::requests::REQUEST_RETENTION;
 use crate::model::{
     Incarnation, InstanceKey, LeaseId, Revision, Ttl,
     limits::{METADATA_MAX, RECORD_MAX_BYTES, TAGS_MAX},
@@ -28,7 +28,7 @@ pub enum Rejection {
         ttl: Ttl,
     },
     /// The record's `mod_revision` isn't the expected one.
-    #[error("{key} has mod_revision {current}, not the expected one")]
+    #[error("revision mismatch: {key} has mod_revision {current}")]
     RevisionMismatch {
         /// The record's key.
         key: InstanceKey,
@@ -44,7 +44,7 @@ pub enum Rejection {
         current: Incarnation,
     },
     /// The cluster or the lease already has the maximum number of instances.
-    #[error("too many instances: {} may have at most {limit}", limited(*lease_id))]
+    #[error("too many instances: {} may have at most {limit}", limit_scope(*lease_id))]
     TooManyInstances {
         /// The lease that is at its limit, or `None` for the cluster-wide limit.
         lease_id: Option<LeaseId>,
@@ -73,7 +73,7 @@ pub enum FieldProblem {
     /// Another call has used the request id.
     #[error(
         "was used for another call less than {} s ago; create a new one for each call",
-        REMEMBERED_FOR.as_secs()
+        REQUEST_RETENTION.as_secs()
     )]
     RequestIdReused,
     /// Callers can't choose this lease id.
@@ -86,32 +86,32 @@ pub enum FieldProblem {
     /// The lease belongs to a single instance.
     #[error("must be a shared lease, but lease {0} belongs to a single instance")]
     LeaseNotShared(LeaseId),
-    /// A batch asks for a lease of its own.
-    #[error("must be a shared lease or permanent, because a batch can't have its own lease")]
+    /// A BatchRegister requested a dedicated lease (`own_lease`).
+    #[error("must be lease_id or permanent; batches do not support own_lease")]
     BatchWithOwnLease,
     /// The batch contains the key twice.
     #[error("must be unique, but an earlier instance of the batch has the same key")]
     DuplicateKey,
-    /// The record would have this number of tags.
+    /// The record would have this many tags.
     #[error("would result in {0} tags; at most {TAGS_MAX} are allowed")]
     TooManyTags(u64),
-    /// The record would have this number of metadata entries.
+    /// The record would have this many metadata entries.
     #[error("would result in {0} metadata entries; at most {METADATA_MAX} are allowed")]
     TooManyMetadataEntries(u64),
-    /// The record would have this number of bytes.
+    /// The record would have this many bytes.
     #[error("would result in a record of {0} bytes; at most {RECORD_MAX_BYTES} are allowed")]
     RecordTooLarge(u64),
     /// The limit is below the current usage.
-    #[error("must be at least {0}, the current number")]
-    BelowCurrentNumber(u64),
+    #[error("must be at least {0} (the current usage)")]
+    BelowCurrentUsage(u64),
     /// The format is greater than the setting `format_max`.
-    #[error("must be at most {0}, the setting format_max")]
+    #[error("must be at most {0} (the format_max setting)")]
     AboveFormatMax(u64),
     /// The setting `format_max` is lower than the format in use.
-    #[error("must be 0 or at least {0}, the format in use, which can't be lowered")]
+    #[error("must be 0 or at least {0} (the active format); formats cannot be downgraded")]
     BelowFormatInUse(u64),
 }
 
-fn limited(lease_id: Option<LeaseId>) -> String {
+fn limit_scope(lease_id: Option<LeaseId>) -> String {
     lease_id.map_or_else(|| "cluster".to_owned(), |id| format!("lease {id}"))
 }

@@ -1,4 +1,4 @@
-//! The outcomes of recent requests. A repeated attempt changes nothing and receives the first outcome.
+//! Deduplicates writes by request id. A retry changes nothing and receives the outcome of the first attempt.
 
 use std::{
     collections::HashMap,
@@ -13,9 +13,9 @@ use crate::model::{Hold, Instance, LeaseId, LeaseTime, RequestId, Revision, Ttl}
 
 /// The retention period of outcomes, in lease time. It exceeds the 60 s that the API promises, because an attempt that
 /// arrives in time may wait for up to 2.5 s before it is proposed.
-pub(super) const REMEMBERED_FOR: Duration = Duration::from_secs(65);
-/// The maximum size of all records in remembered outcomes. Beyond it, the oldest records are dropped. Their requests
-/// are still remembered, so a repeated attempt changes nothing.
+pub(super) const REQUEST_RETENTION: Duration = Duration::from_secs(65);
+/// The size limit of the instance records in stored outcomes. Beyond the limit, the oldest records are evicted, but
+/// their requests are still deduplicated.
 const RECORDS_MAX_BYTES: u64 = 64 << 20;
 /// The typical size of a remembered request in a snapshot, without a record.
 const REQUEST_BYTES: u64 = 64;
@@ -35,7 +35,7 @@ pub struct RememberedRequest {
     pub outcome: FirstOutcome,
 }
 
-/// The outcome of a first attempt, without the data that each retry carries itself.
+/// The outcome of a first attempt, omitting the data that can be rebuilt from a retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirstOutcome {
     /// A Register that took effect. The record's spec is rebuilt from the retry.
@@ -71,11 +71,10 @@ pub(super) struct Requests {
     recent: Vector<RememberedRequest>,
     /// The total size of the records in `recent`.
     record_bytes: u64,
-    /// The number of the first request that may still have its record. Requests are numbered from 0, forgotten ones
-    /// included.
-    first_record: u64,
-    /// The number of requests that have been removed from the front.
-    forgotten: u64,
+    /// The sequence number of the oldest request that may still have its instance record.
+    first_record_seq: u64,
+    /// The sequence number of `recent[0]`, which equals the number of evicted requests.
+    first_seq: u64,
 }
 
 /// An index of requests by id. It is derived from [`Requests`], so it isn't part of the state.
@@ -100,35 +99,35 @@ impl Requests {
         self.recent.push_back(request);
     }
 
-    /// Forgets expired requests, the oldest requests beyond `limit`, and the oldest records beyond
+    /// Evicts expired requests, the oldest requests beyond `limit`, and the oldest records beyond
     /// [`RECORDS_MAX_BYTES`].
-    pub(super) fn forget(&mut self, index: &mut RequestIndex, clock: LeaseTime, limit: u64) {
+    pub(super) fn evict(&mut self, index: &mut RequestIndex, clock: LeaseTime, limit: u64) {
         while let Some(oldest) = self.recent.front() {
-            let expired = oldest.applied_at.after(REMEMBERED_FOR) < clock;
+            let expired = oldest.applied_at.after(REQUEST_RETENTION) < clock;
             if !expired && self.recent.len() as u64 <= limit {
                 break;
             }
             self.record_bytes -= oldest.record_bytes();
             index.0.remove(&oldest.id);
             self.recent.pop_front();
-            self.forgotten += 1;
+            self.first_seq += 1;
         }
-        self.forget_records(RECORDS_MAX_BYTES);
+        self.evict_records(RECORDS_MAX_BYTES);
     }
 
-    fn forget_records(&mut self, limit: u64) {
-        self.first_record = self.first_record.max(self.forgotten);
+    fn evict_records(&mut self, limit: u64) {
+        self.first_record_seq = self.first_record_seq.max(self.first_seq);
         while self.record_bytes > limit {
-            let at = usize::try_from(self.first_record - self.forgotten)
+            let offset = usize::try_from(self.first_record_seq - self.first_seq)
                 .expect("the index of a request in memory fits in usize");
-            let Some(request) = self.recent.get_mut(at) else {
+            let Some(request) = self.recent.get_mut(offset) else {
                 return;
             };
             self.record_bytes -= request.record_bytes();
             if let FirstOutcome::Updated { instance, .. } = &mut request.outcome {
                 *instance = None;
             }
-            self.first_record += 1;
+            self.first_record_seq += 1;
         }
     }
 }
@@ -140,22 +139,22 @@ impl State {
         self.requests.record_bytes + self.requests.len() as u64 * REQUEST_BYTES
     }
 
-    /// Returns the lease time after which all requests are forgotten, if any are remembered.
+    /// Returns the lease time at which the newest remembered request expires, if there is one.
     #[must_use]
     pub fn remembered_until(&self) -> Option<LeaseTime> {
-        Some(self.requests.newest()?.applied_at.after(REMEMBERED_FOR))
+        Some(self.requests.newest()?.applied_at.after(REQUEST_RETENTION))
     }
 }
 
 impl RequestIndex {
-    pub(super) fn of(requests: &Requests) -> Self {
-        let numbered = requests.recent.iter().zip(requests.forgotten..);
-        Self(numbered.map(|(request, number)| (request.id, number)).collect())
+    pub(super) fn from_requests(requests: &Requests) -> Self {
+        let entries = requests.recent.iter().zip(requests.first_seq..);
+        Self(entries.map(|(request, seq)| (request.id, seq)).collect())
     }
 
     pub(super) fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a RememberedRequest> {
-        let number = self.0.get(&id)? - requests.forgotten;
-        requests.recent.get(usize::try_from(number).ok()?)
+        let offset = self.0.get(&id)? - requests.first_seq;
+        requests.recent.get(usize::try_from(offset).ok()?)
     }
 }
 
@@ -240,11 +239,11 @@ impl RememberedRequest {
 impl Applier<'_> {
     /// Returns the reply to the first attempt of a request, or `None` if this is the first attempt.
     pub(super) fn reply_to_retry(&mut self, request: &Request) -> Option<CommandReply> {
-        let first = self.index.find(&self.state.requests, request.id?)?;
+        let first = self.request_index.find(&self.state.requests, request.id?)?;
         let Some(reply) = first.reply(request, self.state) else {
-            return Some(self.reused_id());
+            return Some(self.reject_reused_id());
         };
-        self.renew_repeated(&request.command, &reply);
+        self.renew_on_retry(&request.command, &reply);
         Some(reply)
     }
 
@@ -252,11 +251,12 @@ impl Applier<'_> {
     pub(super) fn remember(&mut self, request: &Request, reply: &CommandReply) {
         let Some(id) = request.id else { return };
         let requests = &mut self.state.requests;
-        self.index.0.insert(id, requests.forgotten + requests.len() as u64);
+        let seq = requests.first_seq + requests.len() as u64;
+        self.request_index.0.insert(id, seq);
         requests.push(RememberedRequest::new(id, request.checksum, self.state.clock, reply));
     }
 
-    fn reused_id(&self) -> CommandReply {
+    fn reject_reused_id(&self) -> CommandReply {
         CommandReply {
             revision: self.state.revision,
             result: Err(Rejection::InvalidField {
@@ -266,9 +266,9 @@ impl Applier<'_> {
         }
     }
 
-    /// Renews the lease that a repeated attempt asked for, if it still exists, because the caller counts the TTL from
-    /// the attempt that was answered.
-    fn renew_repeated(&mut self, command: &Command, first: &CommandReply) {
+    /// Renews the command's lease if it still exists, because the client counts the TTL from the attempt that got a
+    /// response.
+    fn renew_on_retry(&mut self, command: &Command, first: &CommandReply) {
         let lease_id = match (&first.result, command) {
             (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),
             (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id),
@@ -293,7 +293,7 @@ mod tests {
         model::{Revision, limits::REMEMBERED_REQUESTS_MAX},
         registry::{
             Entry, Register, Registry, Update,
-            fixture::{RegistryHarness, deregister, key, own, spec, update},
+            fixture::{RegistryHarness, deregister, key, own_lease, spec, update},
         },
     };
 
@@ -308,18 +308,18 @@ mod tests {
     fn register(text: &str) -> Command {
         Command::Register(Register {
             instance: spec(text),
-            hold: own(5),
+            hold: own_lease(5),
             expected_mod_revision: None,
         })
     }
 
     #[test]
-    fn repeated_attempt_receives_first_outcome_and_changes_nothing() {
+    fn retry_returns_first_outcome_and_changes_nothing() {
         let mut harness = RegistryHarness::default();
         let first = harness.request(request("r1", register("api/a")));
         harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
-        let repeated = harness.request(request("r1", register("api/a")));
-        assert_eq!(repeated, first);
+        let retry = harness.request(request("r1", register("api/a")));
+        assert_eq!(retry, first);
         assert!(matches!(
             first.result,
             Ok(Outcome::Registered {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_registration_renews_its_lease() {
+    fn retried_register_renews_its_lease() {
         let mut harness = RegistryHarness::default();
         harness.request(request("r1", register("api/a"))).result.unwrap();
         harness.now_ms = 4_000;
@@ -362,27 +362,27 @@ mod tests {
     }
 
     #[test]
-    fn update_whose_record_is_forgotten_still_takes_effect_once() {
+    fn update_is_deduplicated_after_record_eviction() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         let drain = || {
             Command::Update(Update {
                 weight: Some(0),
                 ..update("api/a")
             })
         };
-        let refill = Command::Update(Update {
+        let restore_weight = Command::Update(Update {
             weight: Some(9),
             ..update("api/a")
         });
         harness.request(request("r1", drain())).result.unwrap();
-        harness.request(request("r2", refill)).result.unwrap();
+        harness.request(request("r2", restore_weight)).result.unwrap();
         let mut state = harness.registry.state().clone();
-        let newest = state.requests.record_bytes / 2;
-        state.requests.forget_records(newest);
-        assert_eq!(state.requests.record_bytes, newest);
+        let limit = state.requests.record_bytes / 2;
+        state.requests.evict_records(limit);
+        assert_eq!(state.requests.record_bytes, limit);
         harness.registry = Registry::from_state(state);
-        let repeated = harness.request(request("r1", drain())).result.unwrap();
+        let retry = harness.request(request("r1", drain())).result.unwrap();
         let weight = |outcome| match outcome {
             Outcome::Updated {
                 instance,
@@ -390,18 +390,18 @@ mod tests {
             } => instance.map(|instance| instance.spec.weight),
             other => panic!("{other:?}"),
         };
-        assert_eq!(weight(repeated), Some(9));
+        assert_eq!(weight(retry), Some(9));
         assert_eq!(harness.revision(), Revision(3));
         harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
-        let repeated = harness.request(request("r1", drain())).result.unwrap();
-        assert_eq!(weight(repeated), None, "it took effect, so it must not be rejected");
+        let retry = harness.request(request("r1", drain())).result.unwrap();
+        assert_eq!(weight(retry), None, "the retry of an applied update must succeed");
     }
 
     #[test]
-    fn repeated_attempt_in_the_same_entry_is_recognized() {
+    fn retry_in_the_same_entry_is_deduplicated() {
         let mut harness = RegistryHarness::default();
-        let again = || request("r1", register("api/a"));
-        let applied = harness.apply_requests(&[], vec![again(), again()]);
+        let attempt = || request("r1", register("api/a"));
+        let applied = harness.apply_requests(&[], vec![attempt(), attempt()]);
         assert_eq!(applied.replies[0], applied.replies[1]);
         assert_eq!(applied.changes.len(), 1);
     }
@@ -414,7 +414,7 @@ mod tests {
             harness.request(drain()).result,
             Err(Rejection::InstanceNotFound(key("api/a")))
         );
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         assert_eq!(
             harness.request(drain()).result,
             Err(Rejection::InstanceNotFound(key("api/a")))
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn outcome_is_forgotten_after_65_seconds_of_lease_time() {
+    fn outcome_expires_after_retention_period() {
         let mut harness = RegistryHarness::default();
         let remove = || request("r1", Command::Deregister(deregister("api/a", 0)));
         harness.request(remove()).result.unwrap();
@@ -452,28 +452,28 @@ mod tests {
     }
 
     #[test]
-    fn oldest_outcomes_are_forgotten_beyond_the_limit() {
+    fn oldest_outcomes_are_evicted_beyond_the_limit() {
         let mut requests = Requests::default();
         let mut index = RequestIndex::default();
-        for number in 0..5 {
+        for seq in 0..5 {
             requests.push(RememberedRequest {
-                id: RequestId([number; 16]),
+                id: RequestId([seq; 16]),
                 checksum: 0,
                 applied_at: LeaseTime(0),
                 revision: Revision(0),
                 outcome: FirstOutcome::Other(Ok(Outcome::Deregistered { existed: false })),
             });
         }
-        requests.forget(&mut index, LeaseTime(0), 3);
-        let left: Vec<_> = requests.iter().map(|request| request.id.0[0]).collect();
-        assert_eq!(left, [2, 3, 4]);
-        let index = RequestIndex::of(&requests);
+        requests.evict(&mut index, LeaseTime(0), 3);
+        let remaining: Vec<_> = requests.iter().map(|request| request.id.0[0]).collect();
+        assert_eq!(remaining, [2, 3, 4]);
+        let index = RequestIndex::from_requests(&requests);
         assert_eq!(index.find(&requests, RequestId([1; 16])), None);
         assert!(index.find(&requests, RequestId([4; 16])).is_some());
     }
 
     #[test]
-    fn restored_registry_recognizes_repeated_attempts() {
+    fn restored_registry_deduplicates_retries() {
         let mut harness = RegistryHarness::default();
         let first = harness.request(request("r1", register("api/a")));
         let mut restored = Registry::from_state(harness.registry.state().clone());

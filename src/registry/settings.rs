@@ -10,11 +10,11 @@ use crate::model::limits;
 pub struct Settings {
     /// The maximum number of instances in the cluster.
     pub max_instances: u64,
-    /// The maximum number of leases in the cluster, own and shared.
+    /// The maximum number of leases in the cluster.
     pub max_leases: u64,
-    /// The maximum number of instances that one lease holds.
+    /// The maximum number of instances attached to one lease.
     pub max_instances_per_lease: u64,
-    /// The maximum number of fences without a record.
+    /// The maximum number of fences (tombstones of removed instances).
     pub max_fences: u64,
     /// The newest format that may be used, or 0 for the newest one that all members support.
     pub format_max: u32,
@@ -94,11 +94,11 @@ impl Default for Format {
 }
 
 impl Applier<'_> {
-    /// Raises the format, unless the settings forbid it. A format is never lowered.
+    /// Upgrades the format, unless `format_max` forbids it. Never downgrades.
     pub(super) fn set_format(&mut self, format: &Format) -> Result<Outcome, Rejection> {
         let max = self.state.settings.format_max;
         if max > 0 && format.number > max {
-            return Err(invalid("format", FieldProblem::AboveFormatMax(max.into())));
+            return Err(invalid_field("format", FieldProblem::AboveFormatMax(max.into())));
         }
         if format.number > self.state.format.number {
             self.state.revision = self.next_revision();
@@ -124,14 +124,14 @@ impl Applier<'_> {
             format_max,
             max_remembered_requests: _,
         } = *change;
-        at_least("max_instances", max_instances, || state.instance_count())?;
-        at_least("max_leases", max_leases, || state.lease_count())?;
-        at_least("max_instances_per_lease", max_instances_per_lease, largest_lease)?;
-        at_least("max_fences", max_fences, || state.fences.len())?;
+        check_limit("max_instances", max_instances, || state.instance_count())?;
+        check_limit("max_leases", max_leases, || state.lease_count())?;
+        check_limit("max_instances_per_lease", max_instances_per_lease, largest_lease)?;
+        check_limit("max_fences", max_fences, || state.fences.len())?;
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
             let problem = FieldProblem::BelowFormatInUse(format.into());
-            return Err(invalid("settings.format_max", problem));
+            return Err(invalid_field("settings.format_max", problem));
         }
         let settings = change.applied_to(&state.settings);
         if settings != state.settings {
@@ -143,17 +143,17 @@ impl Applier<'_> {
 }
 
 /// Rejects a limit below the current usage.
-fn at_least(field: &str, limit: Option<u64>, count: impl FnOnce() -> usize) -> Result<(), Rejection> {
+fn check_limit(field: &str, limit: Option<u64>, count: impl FnOnce() -> usize) -> Result<(), Rejection> {
     let Some(limit) = limit else { return Ok(()) };
     let count = count();
     if exceeds(count, limit) {
-        let problem = FieldProblem::BelowCurrentNumber(count as u64);
-        return Err(invalid(&format!("settings.{field}"), problem));
+        let problem = FieldProblem::BelowCurrentUsage(count as u64);
+        return Err(invalid_field(&format!("settings.{field}"), problem));
     }
     Ok(())
 }
 
-fn invalid(path: &str, problem: FieldProblem) -> Rejection {
+fn invalid_field(path: &str, problem: FieldProblem) -> Rejection {
     let path = path.to_owned();
     Rejection::InvalidField { path, problem }
 }
@@ -165,7 +165,7 @@ mod tests {
         model::Revision,
         registry::{
             Command,
-            fixture::{RegistryHarness, deregister, own, shared, spec, spec_with_incarnation},
+            fixture::{RegistryHarness, deregister, own_lease, shared_lease, spec, spec_with_incarnation},
         },
     };
 
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn unset_settings_are_unchanged() {
         let mut harness = RegistryHarness::default();
-        let fewer = SettingsChange {
+        let lower_limit = SettingsChange {
             max_instances: Some(1),
             ..SettingsChange::default()
         };
@@ -197,13 +197,13 @@ mod tests {
             ..Settings::default()
         };
         for _ in 0..2 {
-            let outcome = change(&mut harness, fewer.clone());
+            let outcome = change(&mut harness, lower_limit.clone());
             assert_eq!(outcome, Ok(Outcome::SettingsChanged(expected.clone())));
-            assert_eq!(harness.revision(), Revision(1), "the second change changes nothing");
+            assert_eq!(harness.revision(), Revision(1), "repeating the change is a no-op");
         }
-        harness.register(spec("api/a"), own(5)).unwrap();
+        harness.register(spec("api/a"), own_lease(5)).unwrap();
         assert!(matches!(
-            harness.register(spec("api/b"), own(5)),
+            harness.register(spec("api/b"), own_lease(5)),
             Err(Rejection::TooManyInstances { limit: 1, .. })
         ));
     }
@@ -213,29 +213,31 @@ mod tests {
         let mut harness = RegistryHarness::default();
         let lease = harness.grant(9);
         for name in ["api/a", "api/b"] {
-            harness.register(spec(name), shared(lease)).unwrap();
+            harness.register(spec(name), shared_lease(lease)).unwrap();
         }
-        harness.register(spec_with_incarnation("api/c", 7), own(5)).unwrap();
+        harness
+            .register(spec_with_incarnation("api/c", 7), own_lease(5))
+            .unwrap();
         harness.run(Command::Deregister(deregister("api/c", 7))).unwrap();
-        harness.register(spec("api/d"), own(5)).unwrap();
+        harness.register(spec("api/d"), own_lease(5)).unwrap();
         let before = harness.revision();
-        let none = SettingsChange::default;
+        let unset = SettingsChange::default;
         let too_low = [
             SettingsChange {
                 max_instances: Some(2),
-                ..none()
+                ..unset()
             },
             SettingsChange {
                 max_leases: Some(1),
-                ..none()
+                ..unset()
             },
             SettingsChange {
                 max_instances_per_lease: Some(1),
-                ..none()
+                ..unset()
             },
             SettingsChange {
                 max_fences: Some(0),
-                ..none()
+                ..unset()
             },
         ];
         let fields = too_low.map(|too_low| rejected_field(change(&mut harness, too_low)));
@@ -247,7 +249,7 @@ mod tests {
             max_leases: Some(2),
             max_instances_per_lease: Some(2),
             max_fences: Some(1),
-            ..none()
+            ..unset()
         };
         change(&mut harness, exact).unwrap();
     }

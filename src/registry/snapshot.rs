@@ -1,8 +1,9 @@
 //! Converts a state to a sequence of snapshot items and back.
 //!
-//! The order is canonical: the format if it isn't the first, the state, leases by id, instances by key, fences by key,
-//! remembered requests by age. Equal states have equal sequences, so nodes can compare hashes of them. Everything that
-//! can be derived from the items is left out: summaries, the instances of each lease, and the heap of deadlines.
+//! The order is canonical: the format (omitted for format 1), the counters and settings, leases by id, instances by
+//! key, fences by key, remembered requests oldest first. Equal states have equal sequences, so nodes can compare hashes
+//! of them. Everything that can be derived from the items is left out: summaries, the instances of each lease, and the
+//! heap of deadlines.
 //!
 //! Snapshots come from disk and from other nodes, so restoring rejects any sequence that a state machine couldn't have
 //! written.
@@ -23,14 +24,14 @@ use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Reque
 #[error("invalid snapshot: {0}")]
 pub struct InvalidSnapshot(pub String);
 
-/// The greatest revision that is accepted. A registry with a million revisions per second would take more than 100,000
+/// The highest revision that is accepted. A registry with a million revisions per second would take more than 100,000
 /// years to reach it. The limit leaves headroom below the API's `int64` maximum.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
 /// An item of a snapshot. The variants are in the canonical order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotItem {
-    /// The format of all other items. It is left out for the first format.
+    /// The format of all other items. Omitted for format 1.
     Format(Format),
     /// The state's counters and settings.
     State {
@@ -38,7 +39,7 @@ pub enum SnapshotItem {
         revision: Revision,
         /// Lease time.
         clock: LeaseTime,
-        /// The id of the next lease in sequence.
+        /// The next lease id to assign.
         next_lease_id: LeaseId,
         /// The replicated settings.
         settings: Settings,
@@ -47,22 +48,22 @@ pub enum SnapshotItem {
     Lease {
         /// The lease's id.
         lease_id: LeaseId,
-        /// The duration for which the lease lives after a renewal.
+        /// The lease's TTL.
         ttl: Ttl,
         /// True if the lease belongs to a single instance and is removed with it.
         own: bool,
-        /// The last instant at which the lease is certainly alive.
+        /// The lease time after which the lease may expire.
         deadline: LeaseTime,
     },
     /// An instance record.
     Instance(Arc<Instance>),
-    /// A fence at a key without a record.
+    /// A tombstone that rejects stale incarnations of a removed instance.
     Fence {
         /// The key that is fenced.
         key: InstanceKey,
-        /// The greatest incarnation that is rejected.
+        /// The highest incarnation that is rejected.
         incarnation: Incarnation,
-        /// The last instant at which the fence is effective.
+        /// The lease time after which the fence expires.
         until: LeaseTime,
     },
     /// A recent request and its outcome.
@@ -102,10 +103,7 @@ impl State {
         )
     }
 
-    /// Restores a state from items in canonical order.
-    ///
-    /// # Errors
-    /// Returns the iterator's first error, or [`InvalidSnapshot`] if the items are inconsistent.
+    /// Restores a state from items in canonical order. Fails with [`InvalidSnapshot`] if they are inconsistent.
     pub fn from_items<E>(mut items: impl Iterator<Item = Result<SnapshotItem, E>>) -> Result<Self, E>
     where
         E: From<InvalidSnapshot>,
@@ -113,7 +111,9 @@ impl State {
         let mut first = items.next().transpose()?;
         let mut format = Format::default();
         if let Some(SnapshotItem::Format(current)) = first {
-            ensure(current.number > Format::FIRST, || "first format is implicit".into())?;
+            ensure(current.number > Format::FIRST, || {
+                "unexpected format item for the initial format".into()
+            })?;
             format = current;
             first = items.next().transpose()?;
         }
@@ -124,8 +124,8 @@ impl State {
                 next_lease_id,
                 settings,
             }) => StateBuilder::new(format, revision, clock, next_lease_id, settings)?,
-            Some(_) => return Err(InvalidSnapshot("it doesn't start with the state".into()).into()),
-            None => return Err(InvalidSnapshot("it is empty".into()).into()),
+            Some(_) => return Err(InvalidSnapshot("missing state item".into()).into()),
+            None => return Err(InvalidSnapshot("no items".into()).into()),
         };
         for item in items {
             builder.add(item?)?;
@@ -134,11 +134,11 @@ impl State {
     }
 }
 
-/// A lease whose instances haven't all been read yet.
+/// A lease whose instances haven't all been restored yet.
 struct PendingLease {
     ttl: Ttl,
     deadline: LeaseTime,
-    /// `None` until the instance of an own lease has been read.
+    /// `None` for a dedicated lease (`own_lease`) whose instance hasn't been restored yet.
     keys: Option<LeaseKeys>,
 }
 
@@ -169,11 +169,9 @@ impl StateBuilder {
         next_lease_id: LeaseId,
         settings: Settings,
     ) -> Result<Self, InvalidSnapshot> {
-        let in_sequence = next_lease_id >= LeaseId(1) && next_lease_id <= LeaseId::FIRST_CALLER_CHOSEN;
-        ensure(in_sequence, || format!("invalid next lease id {next_lease_id}"))?;
-        ensure(revision <= REVISION_MAX, || {
-            format!("revision {revision} is too large to be valid")
-        })?;
+        let in_range = next_lease_id >= LeaseId(1) && next_lease_id <= LeaseId::FIRST_CALLER_CHOSEN;
+        ensure(in_range, || format!("invalid next lease id {next_lease_id}"))?;
+        ensure(revision <= REVISION_MAX, || format!("revision {revision} is too large"))?;
         let allowed = settings.format_max == 0 || format.number <= settings.format_max;
         ensure(allowed, || format!("format {} exceeds format_max", format.number))?;
         let state = State {
@@ -196,10 +194,10 @@ impl StateBuilder {
 
     fn add(&mut self, item: SnapshotItem) -> Result<(), InvalidSnapshot> {
         let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
-        ensure(in_order, || "it has items after the remembered requests".into())?;
+        ensure(in_order, || "unexpected item after the request items".into())?;
         match item {
-            SnapshotItem::Format(_) => Err(InvalidSnapshot("the format is out of order".into())),
-            SnapshotItem::State { .. } => Err(InvalidSnapshot("it has two states".into())),
+            SnapshotItem::Format(_) => Err(InvalidSnapshot("format item is out of order".into())),
+            SnapshotItem::State { .. } => Err(InvalidSnapshot("duplicate state item".into())),
             SnapshotItem::Lease {
                 lease_id,
                 ttl,
@@ -231,8 +229,8 @@ impl StateBuilder {
         ensure(assigned || (!own && lease_id.is_caller_chosen()), || {
             format!("lease {lease_id} was never assigned")
         })?;
-        let latest = self.state.clock.after(ttl.as_duration());
-        ensure(deadline <= latest, || {
+        let max_deadline = self.state.clock.after(ttl.as_duration());
+        ensure(deadline <= max_deadline, || {
             format!("the deadline of lease {lease_id} is more than one TTL ahead")
         })?;
         self.lease_ids.push(lease_id);
@@ -245,18 +243,19 @@ impl StateBuilder {
         let key = instance.key();
         let in_order = self.last_fence.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
         ensure(in_order, || format!("instance {key} is out of order"))?;
-        let (created, changed) = (instance.create_revision, instance.mod_revision);
-        let in_history = Revision(1) <= created && created <= changed && changed <= self.state.revision;
-        ensure(in_history, || {
+        let (create_revision, mod_revision) = (instance.create_revision, instance.mod_revision);
+        let revisions_valid =
+            Revision(1) <= create_revision && create_revision <= mod_revision && mod_revision <= self.state.revision;
+        ensure(revisions_valid, || {
             format!(
-                "instance {key} has create_revision {created} and mod_revision {changed} at revision {}",
+                "instance {key} has create_revision {create_revision} and mod_revision {mod_revision} at revision {}",
                 self.state.revision
             )
         })?;
         let key = self.state.summaries.intern(key);
         if let Some((lease_id, ttl)) = instance.lease {
-            let found = self.lease_ids.binary_search(&lease_id);
-            let Some(lease) = found.ok().map(|index| &mut self.leases[index]) else {
+            let position = self.lease_ids.binary_search(&lease_id);
+            let Some(lease) = position.ok().map(|index| &mut self.leases[index]) else {
                 return Err(InvalidSnapshot(format!(
                     "instance {key} refers to lease {lease_id}, which doesn't exist"
                 )));
@@ -268,13 +267,14 @@ impl StateBuilder {
                 None => lease.keys = Some(LeaseKeys::Own(key.clone())),
                 Some(LeaseKeys::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
                 Some(LeaseKeys::Own(_)) => {
-                    return Err(InvalidSnapshot(format!("the own lease {lease_id} holds two instances")));
+                    return Err(InvalidSnapshot(format!(
+                        "non-shared lease {lease_id} has multiple instances"
+                    )));
                 }
             }
         }
         self.last_instance = Some(key.clone());
-        // A record that was just decoded isn't shared yet, so its key can be replaced. A record of a live state keeps
-        // its key.
+        // Use the interned key if the record is uniquely owned, as it is after decoding.
         if let Some(instance) = Arc::get_mut(&mut instance) {
             instance.spec.key = key;
         }
@@ -289,18 +289,18 @@ impl StateBuilder {
         until: LeaseTime,
     ) -> Result<(), InvalidSnapshot> {
         let in_order = self.last_fence.as_ref().is_none_or(|last| *last < key);
-        ensure(in_order, || format!("the fence at {key} is out of order"))?;
+        ensure(in_order, || format!("fence for {key} is out of order"))?;
         ensure(self.state.instance(&key).is_none(), || {
             format!("{key} has both a record and a fence")
         })?;
         ensure(until <= self.state.clock.after(fences::FENCE_TTL), || {
-            format!("the fence at {key} expires later than a new one would")
+            format!("fence for {key} exceeds the maximum lifetime")
         })?;
         self.state.fences.insert(key.clone(), Fence { incarnation, until });
         let within_limit =
             u64::try_from(self.state.fences.len()).is_ok_and(|len| len <= self.state.settings.max_fences);
         ensure(within_limit, || {
-            format!("it has more than {} fences", self.state.settings.max_fences)
+            format!("more than {} fences", self.state.settings.max_fences)
         })?;
         self.last_fence = Some(key);
         Ok(())
@@ -313,7 +313,7 @@ impl StateBuilder {
             format!("request {:?} is out of order", request.id)
         })?;
         ensure(self.request_ids.insert(request.id), || {
-            format!("request {:?} is remembered twice", request.id)
+            format!("duplicate request {:?}", request.id)
         })?;
         // The registry usually still has the same record, so share its allocation.
         if let FirstOutcome::Updated {

@@ -95,8 +95,8 @@ mod tests {
     #[test]
     fn empty_id_sorts_before_all_instances() {
         let first = key("a", "b", "0");
-        let edge = ("a", "b", "");
-        assert!((&edge as &dyn SortKey) < (&first as &dyn SortKey));
-        assert!((&edge as &dyn SortKey) > (&key("a", "a", "zz") as &dyn SortKey));
+        let bound = ("a", "b", "");
+        assert!((&bound as &dyn SortKey) < (&first as &dyn SortKey));
+        assert!((&bound as &dyn SortKey) > (&key("a", "a", "zz") as &dyn SortKey));
     }
 }

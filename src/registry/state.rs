@@ -68,14 +68,14 @@ impl State {
     /// record's lease and fence.
     pub(super) fn put(&mut self, instance: &Arc<Instance>) -> Option<Arc<Instance>> {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
-        self.summaries.change(before.as_deref(), Some(instance));
+        self.summaries.update(before.as_deref(), Some(instance));
         before
     }
 
     /// Removes and returns a record, and updates the counts. The caller must update the record's lease and fence.
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
-        self.summaries.change(Some(&before), None);
+        self.summaries.update(Some(&before), None);
         Some(before)
     }
 }

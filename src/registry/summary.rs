@@ -23,7 +23,7 @@ pub struct ServiceSummary {
     pub draining: u32,
     /// The number of instances with the status `DOWN`.
     pub down: u32,
-    /// The greatest `mod_revision` of the current instances.
+    /// The highest `mod_revision` of the current instances.
     pub mod_revision: Revision,
 }
 
@@ -44,9 +44,9 @@ pub(super) struct ServiceCounts {
     up: u32,
     draining: u32,
     down: u32,
-    /// The greatest `mod_revision` of the service's instances, or `None` after the newest instance was removed. Readers
+    /// The highest `mod_revision` of the service's instances, or `None` after the newest instance was removed. Readers
     /// then scan the instances, until the next insert or update sets the field again.
-    newest: Option<Revision>,
+    max_mod_revision: Option<Revision>,
 }
 
 impl ServiceCounts {
@@ -55,10 +55,10 @@ impl ServiceCounts {
         up: 0,
         draining: 0,
         down: 0,
-        newest: Some(Revision(0)),
+        max_mod_revision: Some(Revision(0)),
     };
 
-    fn of(&mut self, status: Status) -> &mut u32 {
+    fn count_mut(&mut self, status: Status) -> &mut u32 {
         match status {
             Status::Starting => &mut self.starting,
             Status::Up => &mut self.up,
@@ -71,12 +71,17 @@ impl ServiceCounts {
         self.starting == 0 && self.up == 0 && self.draining == 0 && self.down == 0
     }
 
-    /// Returns the greatest `mod_revision` of the service's instances, or `None` if the caller must search for it.
-    pub(super) fn newest(&self) -> Option<Revision> {
-        self.newest
+    /// Returns the highest `mod_revision` of the service's instances, or `None` if the caller must search for it.
+    pub(super) fn max_mod_revision(&self) -> Option<Revision> {
+        self.max_mod_revision
     }
 
-    pub(super) fn summary(&self, namespace: &Namespace, service: &ServiceName, newest: Revision) -> ServiceSummary {
+    pub(super) fn summary(
+        &self,
+        namespace: &Namespace,
+        service: &ServiceName,
+        max_mod_revision: Revision,
+    ) -> ServiceSummary {
         ServiceSummary {
             namespace: namespace.clone(),
             service: service.clone(),
@@ -84,7 +89,7 @@ impl ServiceCounts {
             up: self.up,
             draining: self.draining,
             down: self.down,
-            mod_revision: newest,
+            mod_revision: max_mod_revision,
         }
     }
 }
@@ -108,7 +113,7 @@ pub(super) struct Summaries {
 
 impl Summaries {
     /// Updates the counts for one changed record. `before` is `None` for an insert, and `after` for a removal.
-    pub(super) fn change(&mut self, before: Option<&Instance>, after: Option<&Instance>) {
+    pub(super) fn update(&mut self, before: Option<&Instance>, after: Option<&Instance>) {
         let Some(key) = after.or(before).map(Instance::key) else {
             return;
         };
@@ -123,14 +128,14 @@ impl Summaries {
             }
         };
         if let Some(before) = before {
-            *counts.of(before.spec.status) -= 1;
-            if counts.newest == Some(before.mod_revision) {
-                counts.newest = None;
+            *counts.count_mut(before.spec.status) -= 1;
+            if counts.max_mod_revision == Some(before.mod_revision) {
+                counts.max_mod_revision = None;
             }
         }
         if let Some(after) = after {
-            *counts.of(after.spec.status) += 1;
-            counts.newest = Some(counts.newest.unwrap_or_default().max(after.mod_revision));
+            *counts.count_mut(after.spec.status) += 1;
+            counts.max_mod_revision = Some(counts.max_mod_revision.unwrap_or_default().max(after.mod_revision));
         }
         let is_empty = counts.is_empty();
         if is_empty {
@@ -147,7 +152,7 @@ impl Summaries {
         }
     }
 
-    /// Returns an equal key whose namespace and service share their memory with those of the service's other instances.
+    /// Returns an equal key that reuses the existing allocations of its namespace and service name.
     pub(super) fn intern(&self, key: &InstanceKey) -> InstanceKey {
         if let Some(((namespace, service), _)) = self.services.get_key_value(&service_sort_key(key) as &dyn SortKey) {
             InstanceKey::new(namespace.clone(), service.clone(), key.id.clone())
@@ -158,8 +163,7 @@ impl Summaries {
         }
     }
 
-    /// Returns the services that come after `after`, in the order of (namespace, service). `namespace` restricts them
-    /// to one namespace.
+    /// Returns the services following `after`, ordered by (namespace, service) and optionally limited to `namespace`.
     pub(super) fn services<'a>(
         &'a self,
         namespace: Option<&'a Namespace>,
@@ -173,11 +177,11 @@ impl Summaries {
         let lower = after.map_or(Included(lower), Excluded);
         self.services
             .range::<_, dyn SortKey + '_>((lower, Unbounded))
-            .take_while(move |((of, _), _)| namespace.is_none_or(|namespace| namespace == of))
+            .take_while(move |((other, _), _)| namespace.is_none_or(|namespace| namespace == other))
             .map(|((namespace, service), counts)| (namespace, service, counts))
     }
 
-    /// Returns the namespaces that come after `after`, in order.
+    /// Returns the namespaces following `after`, in order.
     pub(super) fn namespaces<'a>(
         &'a self,
         after: Option<&Namespace>,
@@ -210,14 +214,14 @@ mod tests {
         model::{Hold, Status},
         registry::{
             Command, Outcome,
-            fixture::{RegistryHarness, deregister, own, spec},
+            fixture::{RegistryHarness, deregister, own_lease, spec},
         },
     };
 
     #[test]
     fn service_exists_while_it_has_instances() {
         let mut harness = RegistryHarness::default();
-        harness.register(spec("a/api/1"), own(1)).unwrap();
+        harness.register(spec("a/api/1"), own_lease(1)).unwrap();
         harness.register(spec("a/web/1"), Hold::Permanent).unwrap();
         assert_eq!(harness.registry.state().services(None, None).count(), 2);
         harness.advance_to(1_001);
@@ -228,8 +232,8 @@ mod tests {
             .map(|summary| summary.service.to_string())
             .collect();
         assert_eq!(names, ["web"]);
-        let gone = harness.run(Command::Deregister(deregister("a/web/1", 0)));
-        assert_eq!(gone, Ok(Outcome::Deregistered { existed: true }));
+        let outcome = harness.run(Command::Deregister(deregister("a/web/1", 0)));
+        assert_eq!(outcome, Ok(Outcome::Deregistered { existed: true }));
         assert_eq!(harness.registry.state().namespaces(None).count(), 0);
     }
 

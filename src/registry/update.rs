@@ -116,7 +116,7 @@ mod tests {
         model::{Incarnation, Revision, Status, limits::METADATA_VALUE_MAX_BYTES},
         registry::{
             Command,
-            fixture::{RegistryHarness, key, own, spec_with_incarnation, update},
+            fixture::{RegistryHarness, key, own_lease, spec_with_incarnation, update},
         },
     };
 
@@ -129,7 +129,9 @@ mod tests {
 
     fn harness() -> RegistryHarness {
         let mut harness = RegistryHarness::default();
-        harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
+        harness
+            .register(spec_with_incarnation("api/a", 7), own_lease(5))
+            .unwrap();
         harness
     }
 
@@ -160,23 +162,23 @@ mod tests {
     #[test]
     fn removals_take_effect_before_additions() {
         let mut harness = harness();
-        let add = |tags: &[&str]| tags.iter().map(ToString::to_string).collect();
+        let set = |tags: &[&str]| tags.iter().map(ToString::to_string).collect();
         let command = Update {
-            add_tags: add(&["blue", "green"]),
+            add_tags: set(&["blue", "green"]),
             set_metadata: BTreeMap::from([("k".into(), "1".into()), ("l".into(), "1".into())]),
             ..update("api/a")
         };
         assert_eq!(run(&mut harness, command), Ok(true));
         let command = Update {
-            add_tags: add(&["blue"]),
-            remove_tags: add(&["blue", "green", "red"]),
+            add_tags: set(&["blue"]),
+            remove_tags: set(&["blue", "green", "red"]),
             set_metadata: BTreeMap::from([("k".into(), "2".into())]),
-            remove_metadata: add(&["k", "l"]),
+            remove_metadata: set(&["k", "l"]),
             ..update("api/a")
         };
         assert_eq!(run(&mut harness, command), Ok(true));
         let spec = &harness.instance("api/a").unwrap().spec;
-        assert_eq!(spec.tags, add(&["blue"]).into_iter().collect());
+        assert_eq!(spec.tags, set(&["blue"]).into_iter().collect());
         assert_eq!(spec.metadata, [("k", "2")].into_iter().collect());
     }
 
@@ -187,25 +189,29 @@ mod tests {
             run(&mut harness, update("api/b")),
             Err(Rejection::InstanceNotFound(key("api/b")))
         );
-        let with = |incarnation, expected: Option<u64>| Update {
+        let conditional_update = |incarnation, expected: Option<u64>| Update {
             incarnation: Incarnation(incarnation),
             expected_mod_revision: expected.map(Revision),
             weight: Some(7),
             ..update("api/a")
         };
         assert!(matches!(
-            run(&mut harness, with(6, None)),
+            run(&mut harness, conditional_update(6, None)),
             Err(Rejection::Fenced { .. })
         ));
         assert!(matches!(
-            run(&mut harness, with(7, Some(9))),
+            run(&mut harness, conditional_update(7, Some(9))),
             Err(Rejection::RevisionMismatch {
                 current: Revision(1),
                 ..
             })
         ));
         assert_eq!(harness.revision(), Revision(1));
-        assert_eq!(run(&mut harness, with(0, Some(1))), Ok(true), "0 = not checked");
+        assert_eq!(
+            run(&mut harness, conditional_update(0, Some(1))),
+            Ok(true),
+            "incarnation 0 skips the fence check"
+        );
     }
 
     #[test]
@@ -216,17 +222,17 @@ mod tests {
             ..update("api/a")
         };
         assert_eq!(run(&mut harness, tags(0..TAGS_MAX)), Ok(true));
-        let one_more = run(&mut harness, tags(TAGS_MAX..TAGS_MAX + 1));
-        assert!(matches!(one_more, Err(Rejection::InvalidField { path, .. }) if path == "add_tags"));
+        let result = run(&mut harness, tags(TAGS_MAX..TAGS_MAX + 1));
+        assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "add_tags"));
         let entries = |range: std::ops::Range<usize>, bytes: usize| Update {
             set_metadata: range.map(|n| (format!("k{n}"), "v".repeat(bytes))).collect(),
             ..update("api/a")
         };
         assert_eq!(run(&mut harness, entries(0..METADATA_MAX, 1)), Ok(true));
-        let one_more = run(&mut harness, entries(64..65, 1));
-        assert!(matches!(one_more, Err(Rejection::InvalidField { path, .. }) if path == "set_metadata"));
+        let result = run(&mut harness, entries(64..65, 1));
+        assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "set_metadata"));
         assert_eq!(run(&mut harness, entries(0..15, METADATA_VALUE_MAX_BYTES)), Ok(true));
-        let too_long = run(&mut harness, entries(15..17, METADATA_VALUE_MAX_BYTES));
-        assert!(matches!(too_long, Err(Rejection::InvalidField { path, .. }) if path == "set_metadata"));
+        let result = run(&mut harness, entries(15..17, METADATA_VALUE_MAX_BYTES));
+        assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "set_metadata"));
     }
 }

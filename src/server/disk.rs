@@ -136,7 +136,7 @@ fn log_change(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes
 /// Logs a slow write and reports a hung one as fatal. Returns whether the disk is slow.
 fn check_write_age(fatal: &Fatal, was_slow: bool, write_age: Duration) -> bool {
     if write_age > HUNG_WRITE_THRESHOLD {
-        fatal.end(format!(
+        fatal.report(format!(
             "the disk has not finished a write for {} s",
             write_age.as_secs()
         ));

@@ -48,7 +48,7 @@ impl NodeStorage {
         let fatal = Fatal::default();
         let log = {
             let fatal = fatal.clone();
-            LogStore::open(&data_dir, move |error| fatal.end(error.to_string()))
+            LogStore::open(&data_dir, move |error| fatal.report(error.to_string()))
         };
         if let Err(OpenError::DiskFull { .. }) = log {
             // This deletes half-written snapshots, which may be what fills the disk. The log is opened first, because

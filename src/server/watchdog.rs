@@ -55,7 +55,7 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
     let mut detector = StallDetector::new(Instant::now());
     let mut has_transferred = false;
     loop {
-        let stalled_for = detector.check(node.proposer_turns(), Instant::now());
+        let stalled_for = detector.check(node.proposer_iterations(), Instant::now());
         if stalled_for > EXIT_AFTER {
             break;
         }
@@ -73,7 +73,7 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
-    fatal.end(format!("the API's threads were stuck for {} s", EXIT_AFTER.as_secs()));
+    fatal.report(format!("the API's threads were stuck for {} s", EXIT_AFTER.as_secs()));
     // The main thread now exits the process. Abort if that thread is stuck as well.
     tokio::time::sleep(EXIT_TIMEOUT).await;
     telemetry::flush();

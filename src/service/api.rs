@@ -1,4 +1,4 @@
-//! The entry point of the client port, which passes each call to the gRPC service that its path names.
+//! The entry point of the client port, which routes each call to a gRPC service by its path.
 //!
 //! API calls bypass axum's router, because the router boxes requests and responses once for each of its layers. For a
 //! short call, that costs as much as the call itself. The router serves only health, reflection and plain HTTP.
@@ -131,7 +131,7 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let span = tracing::debug_span!("call", path = request.uri().path());
         let request = with_read_timeout(request);
-        let response: Self::Future = match (service_of(request.uri().path()), self.0.services.get()) {
+        let response: Self::Future = match (service_name(request.uri().path()), self.0.services.get()) {
             (REGISTRY, Some(services)) => services.registry.clone().call(request),
             (LEASES, Some(services)) => services.leases.clone().call(request),
             (CLUSTER, Some(services)) => services.cluster.clone().call(request),
@@ -146,26 +146,26 @@ where
 }
 
 fn not_ready() -> Response<Body> {
-    let problem = "this node is starting: it is reading its log or waiting for the other nodes of its cluster";
+    let problem = "this node is starting: replaying its log or waiting for peers";
     let mut error = ApiError::new(Reason::NotReady, problem);
     // The caller of a write must know that it was not applied.
     error.outcome = Some(WriteOutcome::NotApplied);
     error.into_status().into_http()
 }
 
-/// Adds error details to the responses with which tonic rejects requests that are too long or not valid protobuf. The
-/// errors of Roster's own handlers always have details.
+/// Adds error details when tonic rejects an oversized or malformed request. Errors from Roster's handlers already have
+/// details.
 fn add_error_details(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
         Some(status) if matches!(status.code(), Code::OutOfRange | Code::Internal) && status.details().is_empty() => {
-            status::unreadable_request(status.message()).into_http()
+            status::malformed_request(status.message()).into_http()
         }
         _ => response,
     }
 }
 
 /// Returns the service in a path of the form `/service/method`, or `""` if the path has another form.
-fn service_of(path: &str) -> &str {
+fn service_name(path: &str) -> &str {
     let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
     service.map_or("", |(service, _method)| service)
 }
@@ -176,11 +176,11 @@ mod tests {
 
     #[test]
     fn service_is_first_part_of_path() {
-        assert_eq!(service_of("/roster.v1.Registry/List"), REGISTRY);
-        assert_eq!(service_of("/roster.v1.Leases/KeepAlive"), LEASES);
-        assert_eq!(service_of("/roster.v1.Cluster/ListMembers"), CLUSTER);
+        assert_eq!(service_name("/roster.v1.Registry/List"), REGISTRY);
+        assert_eq!(service_name("/roster.v1.Leases/KeepAlive"), LEASES);
+        assert_eq!(service_name("/roster.v1.Cluster/ListMembers"), CLUSTER);
         for path in ["", "/", "/livez", "roster.v1.Registry/List"] {
-            assert_eq!(service_of(path), "", "{path}");
+            assert_eq!(service_name(path), "", "{path}");
         }
     }
 
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn error_with_details_stays_unchanged() {
-        let status = ApiError::new(Reason::RevisionInFuture, "beyond").into_status();
+        let status = ApiError::new(Reason::RevisionInFuture, "test error").into_status();
         let response = add_error_details(status.into_http::<Body>());
         let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::RevisionInFuture);

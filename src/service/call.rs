@@ -20,22 +20,24 @@ use crate::{
     wire::{ApiError, Reason, header::Header, request::ReadOptions},
 };
 
-/// The maximum time that a call waits for a quorum, whatever its deadline.
-pub(super) const CALL_MAX: Duration = Duration::from_secs(5);
+/// The maximum time that a call waits for a quorum, regardless of the client's deadline.
+pub(super) const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after which a stream is closed if its client reads nothing, to free the buffered messages.
-const STALLED_MAX: Duration = Duration::from_secs(300);
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum margin between the node's deadline and the caller's. The margin is a tenth of the caller's timeout. It
 /// leaves time for the response, so that the caller learns why a call failed.
-const MARGIN_MAX: Duration = Duration::from_millis(100);
+const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
-/// Returns the node's deadline for a call: shortly before the caller's, and at most [`CALL_MAX`] from now.
+/// Returns the node's deadline for a call: shortly before the caller's, and at most [`MAX_CALL_TIMEOUT`] from now.
 pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
-    let asked = metadata
+    let timeout = metadata
         .get("grpc-timeout")
         .and_then(|text| text.to_str().ok())
         .and_then(parse_timeout);
-    let time_left = asked.map_or(CALL_MAX, |asked| asked - (asked / 10).min(MARGIN_MAX));
-    Instant::now() + time_left.min(CALL_MAX)
+    let time_left = timeout.map_or(MAX_CALL_TIMEOUT, |timeout| {
+        timeout - (timeout / 10).min(MAX_DEADLINE_MARGIN)
+    });
+    Instant::now() + time_left.min(MAX_CALL_TIMEOUT)
 }
 
 /// Parses a gRPC timeout: up to eight digits and a unit. Returns `None` if it is invalid, so that it is ignored.
@@ -60,12 +62,12 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 pub(super) enum Freshness {
     /// The response reflects every write that was acknowledged before the request arrived.
     Linearizable,
-    /// The response comes from the node's own state. Holds an upper bound on the state's age, if known.
+    /// The response comes from the node's local state. Holds an upper bound on the state's age, if known.
     Stale(Option<Duration>),
 }
 
 impl Freshness {
-    pub(super) fn of(read: &Read) -> Self {
+    pub(super) fn from_read(read: &Read) -> Self {
         if read.stale {
             Self::Stale(read.age)
         } else {
@@ -102,16 +104,16 @@ pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -
 pub(super) enum SendError {
     /// The client has disconnected.
     Disconnected,
-    /// The client has read nothing for [`STALLED_MAX`].
+    /// The client has read nothing for [`STALL_TIMEOUT`].
     Stalled,
 }
 
-/// Returns the error that closes a stream whose client has read nothing for [`STALLED_MAX`].
-pub(super) fn stalled(stream: &str) -> ApiError {
-    let seconds = STALLED_MAX.as_secs();
+/// Returns the error that closes a stream whose client has read nothing for [`STALL_TIMEOUT`].
+pub(super) fn stall_error(stream: &str) -> ApiError {
+    let seconds = STALL_TIMEOUT.as_secs();
     let mut detail = ApiError::new(
         Reason::Overloaded,
-        format!("closed this {stream}: the client read nothing for {seconds} s"),
+        format!("{stream} closed: client has not read for {seconds} s"),
     );
     detail.quota = Some((stream.into(), format!("{seconds} s without reading")));
     detail
@@ -121,14 +123,14 @@ pub(super) fn stalled(stream: &str) -> ApiError {
 #[derive(Debug)]
 pub(super) struct ResponseSender<T> {
     sender: mpsc::Sender<T>,
-    end: Arc<Mutex<Option<Status>>>,
+    final_status: Arc<Mutex<Option<Status>>>,
 }
 
 impl<T> Clone for ResponseSender<T> {
     fn clone(&self) -> Self {
         Self {
             sender: self.sender.clone(),
-            end: self.end.clone(),
+            final_status: self.final_status.clone(),
         }
     }
 }
@@ -139,22 +141,19 @@ impl<T> ResponseSender<T> {
         self.sender.reserve().await.ok()
     }
 
-    /// Waits until the stream's buffer has space, but at most for [`STALLED_MAX`].
-    ///
-    /// # Errors
-    /// The client has disconnected, or reads nothing.
-    pub(super) async fn reserve_in_time(&self) -> Result<mpsc::Permit<'_, T>, SendError> {
-        match tokio::time::timeout(STALLED_MAX, self.reserve()).await {
+    /// Waits until the stream's buffer has space, but at most for [`STALL_TIMEOUT`].
+    pub(super) async fn reserve_with_timeout(&self) -> Result<mpsc::Permit<'_, T>, SendError> {
+        match tokio::time::timeout(STALL_TIMEOUT, self.reserve()).await {
             Ok(Some(permit)) => Ok(permit),
             Ok(None) => Err(SendError::Disconnected),
-            Err(_elapsed) => Err(SendError::Stalled),
+            Err(_) => Err(SendError::Stalled),
         }
     }
 
     /// Sets the stream's final status, which is sent after all messages, once every clone of this sender is
     /// dropped. Only the first call has an effect. Never blocks, because the status needs no buffer space.
-    pub(super) fn end_with(&self, status: Status) {
-        self.end.lock().get_or_insert(status);
+    pub(super) fn close_with(&self, status: Status) {
+        self.final_status.lock().get_or_insert(status);
     }
 }
 
@@ -162,25 +161,25 @@ impl<T> ResponseSender<T> {
 #[derive(Debug)]
 pub(super) struct ResponseStream<T> {
     receiver: mpsc::Receiver<T>,
-    end: Arc<Mutex<Option<Status>>>,
+    final_status: Arc<Mutex<Option<Status>>>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl<T: Send + 'static> ResponseStream<T> {
-    /// Spawns `task` and returns the stream of its responses. The stream buffers at most `waiting_max` of them.
-    pub(super) fn spawn<F>(waiting_max: usize, task: impl FnOnce(ResponseSender<T>) -> F) -> Self
+    /// Spawns `task` and returns the stream of its responses. The stream buffers at most `capacity` of them.
+    pub(super) fn spawn<F>(capacity: usize, task: impl FnOnce(ResponseSender<T>) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (sender, receiver) = mpsc::channel(waiting_max);
-        let end = Arc::<Mutex<Option<Status>>>::default();
+        let (sender, receiver) = mpsc::channel(capacity);
+        let final_status = Arc::<Mutex<Option<Status>>>::default();
         let task: JoinHandle<()> = tokio::spawn(task(ResponseSender {
             sender,
-            end: end.clone(),
+            final_status: final_status.clone(),
         }));
         Self {
             receiver,
-            end,
+            final_status,
             _task: AbortOnDropHandle::new(task),
         }
     }
@@ -191,8 +190,8 @@ impl<T> Stream for ResponseStream<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         Poll::Ready(match ready!(self.receiver.poll_recv(cx)) {
-            Some(answer) => Some(Ok(answer)),
-            None => self.end.lock().take().map(Err),
+            Some(response) => Some(Ok(response)),
+            None => self.final_status.lock().take().map(Err),
         })
     }
 }
@@ -200,28 +199,28 @@ impl<T> Stream for ResponseStream<T> {
 /// A response stream whose responses are produced in batches. The transport gets a whole batch at once, so that it can
 /// put the responses into one frame.
 #[derive(Debug)]
-pub(super) struct Batches<T> {
+pub(super) struct BatchedStream<T> {
     batches: ResponseStream<Vec<T>>,
-    ready: std::vec::IntoIter<T>,
+    current_batch: std::vec::IntoIter<T>,
 }
 
-impl<T> From<ResponseStream<Vec<T>>> for Batches<T> {
+impl<T> From<ResponseStream<Vec<T>>> for BatchedStream<T> {
     fn from(batches: ResponseStream<Vec<T>>) -> Self {
-        let ready = Vec::new().into_iter();
-        Self { batches, ready }
+        let current_batch = Vec::new().into_iter();
+        Self { batches, current_batch }
     }
 }
 
-impl<T: Unpin> Stream for Batches<T> {
+impl<T: Unpin> Stream for BatchedStream<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(answer) = self.ready.next() {
-                return Poll::Ready(Some(Ok(answer)));
+            if let Some(response) = self.current_batch.next() {
+                return Poll::Ready(Some(Ok(response)));
             }
             match ready!(Pin::new(&mut self.batches).poll_next(cx)) {
-                Some(Ok(batch)) => self.ready = batch.into_iter(),
+                Some(Ok(batch)) => self.current_batch = batch.into_iter(),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                 None => return Poll::Ready(None),
             }
@@ -251,32 +250,32 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deadline_has_margin_and_maximum() {
-        let left = |timeout: Option<&'static str>| {
+        let time_left = |timeout: Option<&'static str>| {
             let mut metadata = MetadataMap::new();
             if let Some(text) = timeout {
                 metadata.insert("grpc-timeout", text.parse().unwrap());
             }
             deadline(&metadata) - Instant::now()
         };
-        assert_eq!(left(None), CALL_MAX);
-        assert_eq!(left(Some("60S")), CALL_MAX);
-        assert_eq!(left(Some("2S")), Duration::from_millis(1_900));
-        assert_eq!(left(Some("100m")), Duration::from_millis(90));
-        assert_eq!(left(Some("0m")), Duration::ZERO);
-        assert_eq!(left(Some("nonsense")), CALL_MAX);
+        assert_eq!(time_left(None), MAX_CALL_TIMEOUT);
+        assert_eq!(time_left(Some("60S")), MAX_CALL_TIMEOUT);
+        assert_eq!(time_left(Some("2S")), Duration::from_millis(1_900));
+        assert_eq!(time_left(Some("100m")), Duration::from_millis(90));
+        assert_eq!(time_left(Some("0m")), Duration::ZERO);
+        assert_eq!(time_left(Some("nonsense")), MAX_CALL_TIMEOUT);
     }
 
     #[tokio::test]
     async fn stream_status_follows_all_messages() {
-        let answers = ResponseStream::spawn(2, |responses| async move {
+        let stream = ResponseStream::spawn(2, |responses| async move {
             for number in 0..5 {
                 responses.reserve().await.unwrap().send(number);
             }
-            responses.end_with(Status::aborted("first"));
-            responses.end_with(Status::aborted("second"));
+            responses.close_with(Status::aborted("first"));
+            responses.close_with(Status::aborted("second"));
         });
-        let got: Vec<_> = answers
-            .map(|answer| answer.map_err(|status| status.message().to_owned()))
+        let got: Vec<_> = stream
+            .map(|response| response.map_err(|status| status.message().to_owned()))
             .collect()
             .await;
         assert_eq!(got, [Ok(0), Ok(1), Ok(2), Ok(3), Ok(4), Err("first".to_owned())]);
@@ -288,34 +287,34 @@ mod tests {
             for batch in [vec![0, 1], vec![], vec![2]] {
                 responses.reserve().await.unwrap().send(batch);
             }
-            responses.end_with(Status::aborted("the end"));
+            responses.close_with(Status::aborted("closed"));
         });
-        let got: Vec<_> = Batches::from(batches)
-            .map(|answer| answer.map_err(|status| status.message().to_owned()))
+        let got: Vec<_> = BatchedStream::from(batches)
+            .map(|response| response.map_err(|status| status.message().to_owned()))
             .collect()
             .await;
-        assert_eq!(got, [Ok(0), Ok(1), Ok(2), Err("the end".to_owned())]);
+        assert_eq!(got, [Ok(0), Ok(1), Ok(2), Err("closed".to_owned())]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_client_gets_overloaded_error() {
-        let (ended, mut when) = mpsc::channel::<SendError>(1);
-        let began = Instant::now();
-        let answers = ResponseStream::spawn(2, |responses| async move {
+        let (error_tx, mut error_rx) = mpsc::channel::<SendError>(1);
+        let start = Instant::now();
+        let stream = ResponseStream::spawn(2, |responses| async move {
             loop {
-                match responses.reserve_in_time().await {
+                match responses.reserve_with_timeout().await {
                     Ok(permit) => permit.send(7),
-                    Err(no_room) => {
-                        responses.end_with(stalled("test").into_status());
-                        ended.send(no_room).await.unwrap();
+                    Err(error) => {
+                        responses.close_with(stall_error("test").into_status());
+                        error_tx.send(error).await.unwrap();
                         return;
                     }
                 }
             }
         });
-        assert_eq!(when.recv().await, Some(SendError::Stalled));
-        assert_eq!(began.elapsed(), STALLED_MAX);
-        let got: Vec<_> = answers.collect().await;
+        assert_eq!(error_rx.recv().await, Some(SendError::Stalled));
+        assert_eq!(start.elapsed(), STALL_TIMEOUT);
+        let got: Vec<_> = stream.collect().await;
         assert_eq!(got.len(), 3);
         let status = got[2].as_ref().unwrap_err();
         assert_eq!(ApiError::from_status(status).unwrap().reason, Reason::Overloaded);
@@ -323,12 +322,12 @@ mod tests {
 
     #[tokio::test]
     async fn dropped_stream_stops_its_task() {
-        let (alive, mut dropped) = mpsc::channel::<()>(1);
-        let answers = ResponseStream::<()>::spawn(1, |_responses| async move {
-            let _alive = alive;
+        let (tx, mut rx) = mpsc::channel::<()>(1);
+        let stream = ResponseStream::<()>::spawn(1, |_responses| async move {
+            let _tx = tx;
             std::future::pending::<()>().await;
         });
-        drop(answers);
-        assert_eq!(dropped.recv().await, None);
+        drop(stream);
+        assert_eq!(rx.recv().await, None);
     }
 }

@@ -1,11 +1,11 @@
-//! The `roster.v1.Cluster` service. Only its settings calls need a quorum; the others return the node's own state.
+//! The `roster.v1.Cluster` service. Only its settings calls need a quorum; the others return the node's local state.
 
 use tonic::{Request, Response, Status};
 
 use super::{
     call::{Freshness, deadline, header, read},
     registry::{unexpected_outcome, write},
-    status::{CallKind, bad_read, error_status, invalid},
+    status::{CallKind, error_status, invalid_fields, invalid_read},
 };
 use crate::{
     model::LogIndex,
@@ -22,7 +22,6 @@ use crate::{
     },
 };
 
-/// The handlers of the service; cheap to clone.
 #[derive(Clone)]
 pub(super) struct ClusterService {
     node: Node,
@@ -79,10 +78,10 @@ impl Cluster for ClusterService {
         request: Request<v1::GetSettingsRequest>,
     ) -> Result<Response<v1::GetSettingsResponse>, Status> {
         let deadline = deadline(request.metadata());
-        let options = request::get_settings(request.into_inner()).map_err(bad_read)?;
+        let options = request::get_settings(request.into_inner()).map_err(invalid_read)?;
         let read = read(&self.node, options, deadline).await?;
         Ok(Response::new(v1::GetSettingsResponse {
-            header: Some(header(&self.node, read.state.revision(), Freshness::of(&read)).to_proto()),
+            header: Some(header(&self.node, read.state.revision(), Freshness::from_read(&read)).to_proto()),
             settings: Some(settings_to_proto(read.state.settings())),
             format: read.state.format().number,
         }))
@@ -107,18 +106,18 @@ impl Cluster for ClusterService {
         request: Request<v1::GetStateHashRequest>,
     ) -> Result<Response<v1::GetStateHashResponse>, Status> {
         let deadline = deadline(request.metadata());
-        let at = request::get_state_hash(request.get_ref()).map_err(bad_read)?;
+        let at_index = request::get_state_hash(request.get_ref()).map_err(invalid_read)?;
         let header = self.header();
-        let hashed = self.node.state_hash(at.unwrap_or(LogIndex(0)), deadline).await;
-        match hashed.map_err(|error| error_status(error, CallKind::Read))? {
-            Ok(hashed) => Ok(Response::new(v1::GetStateHashResponse {
+        let result = self.node.state_hash(at_index.unwrap_or(LogIndex(0)), deadline).await;
+        match result.map_err(|error| error_status(error, CallKind::Read))? {
+            Ok(state_hash) => Ok(Response::new(v1::GetStateHashResponse {
                 header,
-                applied_index: hashed.applied_index.as_i64(),
-                hash: hashed.hash,
+                applied_index: state_hash.applied_index.as_i64(),
+                hash: state_hash.hash,
             })),
-            Err(present) => {
-                let problem = format!("must be greater than {present}, which this node has already applied");
-                Err(invalid(
+            Err(applied_index) => {
+                let problem = format!("must be greater than {applied_index}, which this node has already applied");
+                Err(invalid_fields(
                     FieldErrors::one(&Path::Root.field("at_index"), problem),
                     CallKind::Read,
                 ))

@@ -1,5 +1,5 @@
-//! Answers the requests that other nodes forward for their clients: writes, renewals and read indexes if this node
-//! leads, and later pages of the lists that this node has pinned.
+//! Serves requests forwarded by other nodes: writes, renewals and read index requests if this node is the leader, and
+//! page requests for lists whose state this node has pinned.
 
 use futures_util::future::BoxFuture;
 use tonic::Status;

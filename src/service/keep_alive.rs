@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use super::{
-    call::{Batches, Freshness, ResponseSender, ResponseStream, SendError, header, stalled},
-    status::{CallKind, bad_write, error_status, stream_error},
+    call::{BatchedStream, Freshness, ResponseSender, ResponseStream, SendError, header, stall_error},
+    status::{CallKind, error_status, invalid_write, stream_error},
 };
 use crate::{
     model::{LeaseId, Revision, limits::RENEWAL_IDS_MAX},
@@ -24,26 +24,24 @@ use crate::{
     },
 };
 
-/// The maximum number of unanswered requests on one stream.
+/// The maximum number of in-flight requests on one stream.
 const IN_FLIGHT_MAX: usize = 64;
-/// The number of lease ids in unanswered requests at which a stream stops reading further requests.
+/// The number of lease ids in in-flight requests at which a stream stops reading further requests.
 const IDS_IN_FLIGHT_MAX: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
-const BATCHES_WAITING_MAX: usize = 2;
+const MAX_BUFFERED_BATCHES: usize = 2;
 
-/// Renews leases and returns a result for each of them. Renewals that aren't confirmed by the deadline are unconfirmed.
-///
-/// # Errors
-/// `Overloaded` or `ShuttingDown`; no lease was renewed.
+/// Renews leases and returns a result for each of them. Renewals that aren't committed by the deadline are reported as
+/// `UNCONFIRMED`. On an error, no lease was renewed.
 pub(super) async fn renew(node: &Node, renew: Renew, deadline: Instant) -> Result<raw::RenewResponse, NodeError> {
-    let in_time = tokio::time::timeout_at(deadline, renew_valid(node, &renew)).await;
-    let unconfirmed = |_elapsed| Ok((node.revision(), Vec::new()));
-    let (revision, renewed) = in_time.unwrap_or_else(unconfirmed)?;
-    Ok(response(node, &renew, revision, renewed, &mut None))
+    let result = tokio::time::timeout_at(deadline, renew_valid_ids(node, &renew)).await;
+    let on_timeout = |_| Ok((node.revision(), Vec::new()));
+    let (revision, outcomes) = result.unwrap_or_else(on_timeout)?;
+    Ok(response(node, &renew, revision, outcomes, &mut None))
 }
 
-/// Renews the leases with valid ids and returns their results in the same order. The node limits how long that takes.
-async fn renew_valid(node: &Node, renew: &Renew) -> Result<(Revision, Vec<Renewed>), NodeError> {
+/// Renews the leases with valid ids and returns their results in the same order. [`Node::renew`] enforces a timeout.
+async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, Vec<Renewed>), NodeError> {
     let ids: Vec<LeaseId> = renew.lease_ids.iter().flatten().copied().collect();
     if ids.is_empty() {
         return Ok((node.revision(), Vec::new()));
@@ -54,23 +52,23 @@ async fn renew_valid(node: &Node, renew: &Renew) -> Result<(Revision, Vec<Renewe
 /// The header of the previous response. Most responses of a batch have the same one.
 type LastHeader = Option<((Revision, Freshness), Bytes)>;
 
-/// Builds the response. Leases without a result in `renewed` are unconfirmed.
+/// Builds the response. Leases without a result in `outcomes` are unconfirmed.
 fn response(
     node: &Node,
     renew: &Renew,
     revision: Revision,
-    renewed: Vec<Renewed>,
+    outcomes: Vec<Renewed>,
     last: &mut LastHeader,
 ) -> raw::RenewResponse {
-    let mut renewed = renewed.into_iter();
-    let mut shortest = None;
-    // A response with unconfirmed renewals becomes stale, because no quorum has confirmed it.
+    let mut outcomes = outcomes.into_iter();
+    let mut min_ttl = None;
+    // A response with unconfirmed renewals is marked stale, because no quorum has confirmed it.
     let mut freshness = Freshness::Linearizable;
     let mut results = Vec::with_capacity(renew.requested_ids.len());
-    for (id, &asked) in renew.lease_ids.iter().zip(&renew.requested_ids) {
+    for (id, &lease_id) in renew.lease_ids.iter().zip(&renew.requested_ids) {
         let renewal = match id {
             None => Some(RenewalOutcome::NotFound),
-            Some(_) => match renewed.next() {
+            Some(_) => match outcomes.next() {
                 Some(Renewed::Known(renewal)) => Some(renewal),
                 Some(Renewed::Unconfirmed) | None => {
                     freshness = Freshness::Stale(node.age());
@@ -79,9 +77,8 @@ fn response(
             },
         };
         if let Some(RenewalOutcome::Renewed { ttl, .. }) = renewal {
-            shortest = Some(shortest.map_or(ttl, |shortest| ttl.min(shortest)));
+            min_ttl = Some(min_ttl.map_or(ttl, |min_ttl| ttl.min(min_ttl)));
         }
-        let lease_id = asked;
         results.push(v1::RenewResult {
             lease_id,
             ..renewal_to_proto(id.unwrap_or_default(), renewal)
@@ -93,15 +90,15 @@ fn response(
         header: header.clone(),
         seq: renew.seq,
         results,
-        renew_after: shortest.map(|ttl| duration_to_proto(ttl.renew_after())),
+        renew_after: min_ttl.map(|ttl| duration_to_proto(ttl.renew_after())),
     }
 }
 
-/// Answers a stream of renewals, in any order, until the client closes its side or the node stops.
-pub(super) fn stream(node: Node, requests: Streaming<v1::RenewRequest>) -> Batches<raw::RenewResponse> {
-    let batches = ResponseStream::spawn(BATCHES_WAITING_MAX, |responses| async move {
+/// Serves a KeepAlive stream until the client half-closes it or the node stops. Responses may be out of order.
+pub(super) fn stream(node: Node, requests: Streaming<v1::RenewRequest>) -> BatchedStream<raw::RenewResponse> {
+    let batches = ResponseStream::spawn(MAX_BUFFERED_BATCHES, |responses| async move {
         if let Err(status) = serve(&node, requests, &responses).await {
-            responses.end_with(status);
+            responses.close_with(status);
         }
     });
     batches.into()
@@ -113,42 +110,43 @@ async fn serve(
     responses: &ResponseSender<Vec<raw::RenewResponse>>,
 ) -> Result<(), Status> {
     let stop = node.stopping();
-    let mut stopped = pin!(stop.cancelled());
+    let mut shutdown = pin!(stop.cancelled());
     let mut in_flight = FuturesUnordered::new();
-    let (mut ids, mut open) = (0, true);
+    let (mut ids_in_flight, mut open) = (0, true);
     while open || !in_flight.is_empty() {
-        let has_capacity = in_flight.len() < IN_FLIGHT_MAX && ids < IDS_IN_FLIGHT_MAX;
+        let has_capacity = in_flight.len() < IN_FLIGHT_MAX && ids_in_flight < IDS_IN_FLIGHT_MAX;
         tokio::select! {
-            () = &mut stopped => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
-            Some(answered) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
-                ids -= answered.iter().map(|(count, _)| count).sum::<usize>();
-                let (mut batch, mut header, mut failed) = (Vec::with_capacity(answered.len()), None, None);
-                for (_, answered) in answered {
-                    match answered {
-                        Ok((renew, revision, renewed)) => {
-                            batch.push(response(node, &renew, revision, renewed, &mut header));
+            () = &mut shutdown => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
+            Some(results) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
+                ids_in_flight -= results.iter().map(|(count, _)| count).sum::<usize>();
+                let (mut batch, mut header, mut failure) = (Vec::with_capacity(results.len()), None, None);
+                for (_, result) in results {
+                    match result {
+                        Ok((renew, revision, outcomes)) => {
+                            batch.push(response(node, &renew, revision, outcomes, &mut header));
                         }
-                        Err(error) => failed = Some(error_status(error, CallKind::Write)),
+                        Err(error) => failure = Some(error_status(error, CallKind::Write)),
                     }
                 }
-                // While a client doesn't read, the node doesn't read its requests either, so its leases expire.
+                // Backpressure: if the client stops reading responses, the node stops reading requests, and the
+                // client's leases expire.
                 tokio::select! {
-                    () = &mut stopped => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
-                    permit = responses.reserve_in_time() => match permit {
+                    () = &mut shutdown => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
+                    permit = responses.reserve_with_timeout() => match permit {
                         Ok(permit) => permit.send(batch),
                         Err(SendError::Disconnected) => return Ok(()),
-                        Err(SendError::Stalled) => return Err(stalled("renewal stream").into_status()),
+                        Err(SendError::Stalled) => return Err(stall_error("renewal stream").into_status()),
                     },
                 }
-                failed.map_or(Ok(()), Err)?;
+                failure.map_or(Ok(()), Err)?;
             }
             request = requests.message(), if open && has_capacity => match request.map_err(stream_error)? {
                 None => open = false,
                 Some(request) => {
-                    let wanted = request::renew(request).map_err(bad_write)?;
-                    let count = wanted.requested_ids.len();
-                    ids += count;
-                    in_flight.push(async move { (count, renew_for_stream(node, wanted).await) });
+                    let renew = request::renew(request).map_err(invalid_write)?;
+                    let count = renew.requested_ids.len();
+                    ids_in_flight += count;
+                    in_flight.push(async move { (count, renew_for_stream(node, renew).await) });
                 }
             }
         }
@@ -156,33 +154,32 @@ async fn serve(
     Ok(())
 }
 
-/// Waits until a response is ready, and returns it with all others that are ready by then, up to the size of a batch.
-/// Returns `None` at the end of the stream. Each item comes with the number of ids that it answers. Cancel-safe: items
-/// are taken and returned in the same poll.
+/// Waits for one response, then drains the ready ones up to the batch size. Each item carries its number of lease ids.
+/// Returns `None` if the stream is exhausted. Cancel-safe: items are taken and returned in the same poll.
 async fn next_batch<T>(stream: &mut (impl Stream<Item = (usize, T)> + Unpin)) -> Option<Vec<(usize, T)>> {
-    let (mut all, mut ids) = (Vec::new(), 0);
+    let (mut batch, mut ids) = (Vec::new(), 0);
     poll_fn(|context| {
         while ids < RENEWAL_IDS_MAX {
             match stream.poll_next_unpin(context) {
                 Poll::Ready(Some((count, item))) => {
                     ids += count;
-                    all.push((count, item));
+                    batch.push((count, item));
                 }
-                Poll::Pending if all.is_empty() => return Poll::Pending,
+                Poll::Pending if batch.is_empty() => return Poll::Pending,
                 Poll::Ready(None) | Poll::Pending => break,
             }
         }
         Poll::Ready(())
     })
     .await;
-    (!all.is_empty()).then_some(all)
+    (!batch.is_empty()).then_some(batch)
 }
 
 /// Renews leases for a stream. Overload doesn't close the stream: the renewals are reported as unconfirmed.
-async fn renew_for_stream(node: &Node, wanted: Renew) -> Result<(Renew, Revision, Vec<Renewed>), NodeError> {
-    match renew_valid(node, &wanted).await {
-        Ok((revision, renewed)) => Ok((wanted, revision, renewed)),
-        Err(NodeError::Overloaded { .. }) => Ok((wanted, node.revision(), Vec::new())),
+async fn renew_for_stream(node: &Node, renew: Renew) -> Result<(Renew, Revision, Vec<Renewed>), NodeError> {
+    match renew_valid_ids(node, &renew).await {
+        Ok((revision, outcomes)) => Ok((renew, revision, outcomes)),
+        Err(NodeError::Overloaded { .. }) => Ok((renew, node.revision(), Vec::new())),
         Err(error) => Err(error),
     }
 }
@@ -196,17 +193,17 @@ mod tests {
     #[tokio::test]
     async fn batch_has_ready_responses_up_to_limit() {
         let ready = stream::iter([1, 1, RENEWAL_IDS_MAX, 1]).map(|ids| (ids, ()));
-        let mut answers = ready.chain(stream::pending());
+        let mut responses = ready.chain(stream::pending());
         let counts = |batch: Option<Vec<(usize, ())>>| -> Vec<usize> {
             batch.into_iter().flatten().map(|(ids, ())| ids).collect()
         };
-        assert_eq!(counts(next_batch(&mut answers).await), [1, 1, RENEWAL_IDS_MAX]);
+        assert_eq!(counts(next_batch(&mut responses).await), [1, 1, RENEWAL_IDS_MAX]);
         assert_eq!(
-            counts(next_batch(&mut answers).await),
+            counts(next_batch(&mut responses).await),
             [1],
             "a pending response must not delay the others"
         );
-        assert!(next_batch(&mut answers).now_or_never().is_none());
+        assert!(next_batch(&mut responses).now_or_never().is_none());
         assert!(next_batch(&mut stream::empty::<(usize, ())>()).await.is_none());
     }
 }

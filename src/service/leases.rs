@@ -3,10 +3,10 @@
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{Batches, deadline},
+    call::{BatchedStream, deadline},
     keep_alive, lists,
     registry::{unexpected_outcome, write},
-    status::{CallKind, bad_write, error_status},
+    status::{CallKind, error_status, invalid_write},
 };
 use crate::{
     node::Node,
@@ -21,7 +21,6 @@ use crate::{
     },
 };
 
-/// The handlers of the service; cheap to clone.
 #[derive(Clone)]
 pub(super) struct LeasesService {
     node: Node,
@@ -79,14 +78,14 @@ impl Leases for LeasesService {
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<raw::RenewResponse>, Status> {
         let deadline = deadline(request.metadata());
-        let renew = request::renew(request.into_inner()).map_err(bad_write)?;
-        let renewed = keep_alive::renew(&self.node, renew, deadline).await;
-        renewed
+        let renew = request::renew(request.into_inner()).map_err(invalid_write)?;
+        let result = keep_alive::renew(&self.node, renew, deadline).await;
+        result
             .map(Response::new)
             .map_err(|error| error_status(error, CallKind::Write))
     }
 
-    type KeepAliveStream = Batches<raw::RenewResponse>;
+    type KeepAliveStream = BatchedStream<raw::RenewResponse>;
 
     async fn keep_alive(
         &self,

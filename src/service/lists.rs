@@ -7,9 +7,9 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    call::{CALL_MAX, deadline},
+    call::{MAX_CALL_TIMEOUT, deadline},
     paging::{PAGE_MAX_BYTES, Page, PageError, fill_instances, forward_page, page_expired},
-    status::no_lease,
+    status::lease_not_found,
 };
 use crate::{
     node::Node,
@@ -32,27 +32,27 @@ pub(super) trait PagedRead: Message + Default {
     fn read(&self, node: &Node, deadline: Instant) -> impl Future<Output = Result<Self::Response, PageError>> + Send;
 }
 
-/// Answers a client's request, from this node or from the one that has pinned the list's state.
+/// Serves a client's request, forwarding it if another node has pinned the list's state.
 pub(super) async fn serve<R: PagedRead>(node: &Node, request: Request<R>) -> Result<Response<R::Response>, Status> {
     let deadline = deadline(request.metadata());
     match request.get_ref().read(node, deadline).await {
         Ok(page) => Ok(Response::new(page)),
         Err(PageError::Failed(status)) => Err(status),
-        Err(PageError::PinnedBy(other)) => {
+        Err(PageError::PinnedBy(node_id)) => {
             let request = ForwardPageRequest {
                 method: R::METHOD.into(),
                 request: request.get_ref().encode_to_vec(),
             };
-            forward_page(node, other, request, deadline).await.map(Response::new)
+            forward_page(node, node_id, request, deadline).await.map(Response::new)
         }
     }
 }
 
-/// Answers a request that another node has forwarded. It is never forwarded again.
+/// Serves a request that another node has forwarded. It is never forwarded again.
 pub(super) async fn serve_forwarded(node: Node, request: ForwardPageRequest) -> Result<ForwardPageResponse, Status> {
     async fn read<R: PagedRead>(node: &Node, request: &[u8]) -> Result<ForwardPageResponse, Status> {
-        let request = R::decode(request).map_err(|_malformed| page_expired())?;
-        match request.read(node, Instant::now() + CALL_MAX).await {
+        let request = R::decode(request).map_err(|_| page_expired())?;
+        match request.read(node, Instant::now() + MAX_CALL_TIMEOUT).await {
             Ok(page) => Ok(ForwardPageResponse {
                 response: page.encode_to_vec(),
             }),
@@ -149,7 +149,7 @@ impl PagedRead for v1::GetLeaseRequest {
         let (lease_id, request) = request::get_lease(self)?;
         let page = Page::open(node, request, deadline).await?;
         let Some(lease) = page.state.lease(lease_id) else {
-            return Err(no_lease(lease_id, page.state.revision()).into());
+            return Err(lease_not_found(lease_id, page.state.revision()).into());
         };
         let keys = page.state.lease_instances(lease_id, page.after());
         let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));

@@ -1,16 +1,18 @@
 //! The gRPC services of the client port.
 //!
-//! A handler decodes the request, calls [`crate::node`] and encodes the response. It decides nothing itself, and it
-//! knows neither openraft nor RocksDB. [`Forwards`] answers the requests that other nodes forward for their clients.
+//! A handler decodes the request, calls [`crate::node`] and encodes the response. Handlers contain no registry logic
+//! and depend on neither openraft nor RocksDB. [`Forwards`] serves the requests that other nodes forward for their
+//! clients.
 //!
 //! All handlers follow these rules:
 //!
 //! - They validate all fields of a request before they act on it ([`crate::wire::request`]).
 //! - Each response has a header and stays below the message size limit.
-//! - Each error is a row of the table in `status`. The error of a write says whether the write may have been applied.
+//! - The `status` module maps every error to a gRPC status. The error of a write says whether the write may have been
+//!   applied.
 //! - A stream uses a bounded amount of memory, even if its client doesn't read. It closes when the node stops.
 //!
-//! | file | contents |
+//! | module | contents |
 //! |---|---|
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |

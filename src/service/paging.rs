@@ -1,9 +1,9 @@
 //! Pagination: all pages of a list are read at one revision.
 //!
 //! The first page is as fresh as the caller requires. If there are more pages, the node pins the state and returns a
-//! page token that names it. Later pages come from the pinned state, whatever has changed since. A node that receives
-//! a page token of another node forwards the request to that node, which never forwards it again. If the state is no
-//! longer pinned, the call fails with `PAGE_EXPIRED`, and the client has to start the list again.
+//! page token that refers to the pin. Later pages come from the pinned state, regardless of later writes. A node that
+//! receives a page token of another node forwards the request to that node, which never forwards it again. If the state
+//! is no longer pinned, the call fails with `PAGE_EXPIRED`, and the client has to restart the list.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use tonic::Status;
 
 use super::{
     call::{Freshness, header, read},
-    status::{CallKind, bad_read, error_status},
+    status::{CallKind, error_status, invalid_read},
 };
 use crate::{
     blocking,
@@ -37,12 +37,12 @@ const ENVELOPE_MAX_BYTES: usize = 8 << 10;
 /// The maximum encoded size of all elements of a page.
 pub(super) const PAGE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - ENVELOPE_MAX_BYTES;
 /// The maximum size of the tag and the length that precede an encoded element.
-const FIELD_MAX_BYTES: usize = 6;
-/// The maximum number of instances that are searched directly on the runtime's threads. A search that skips most of a
-/// larger registry would block them for too long.
-const SEARCH_IN_PLACE_MAX: usize = 20_000;
+const FIELD_OVERHEAD_BYTES: usize = 6;
+/// The largest registry, in instances, that is scanned on a runtime thread. A filtered scan of a larger one could block
+/// the thread for too long.
+const INLINE_SCAN_MAX: usize = 20_000;
 
-/// The reason why this node doesn't return a page.
+/// An error reading a page locally.
 #[derive(Debug)]
 pub(super) enum PageError {
     /// Another node has pinned the list's state.
@@ -58,7 +58,7 @@ impl From<Status> for PageError {
 
 impl From<FieldErrors> for PageError {
     fn from(errors: FieldErrors) -> Self {
-        Self::Failed(bad_read(errors))
+        Self::Failed(invalid_read(errors))
     }
 }
 
@@ -76,7 +76,7 @@ impl<'a, C: Cursor> Page<'a, C> {
         let (freshness, state) = match (&request.token, request.read.consistency) {
             (None, _) => {
                 let read = read(node, request.read, deadline).await?;
-                (Freshness::of(&read), read.state)
+                (Freshness::from_read(&read), read.state)
             }
             // Later pages inherit the first page's consistency. The age of a pinned state isn't tracked.
             (Some(token), Consistency::Linearizable) => (Freshness::Linearizable, pinned_state(node, token)?),
@@ -150,7 +150,7 @@ fn pinned_state<C>(node: &Node, token: &PageToken<C>) -> Result<State, PageError
     state.ok_or_else(|| page_expired().into())
 }
 
-/// Requests a page from the node that has pinned its state. If that fails, the client has to start the list again.
+/// Requests a page from the node that has pinned its state. If that fails, the client has to restart the list.
 pub(super) async fn forward_page<R: Message + Default>(
     node: &Node,
     to: NodeId,
@@ -159,10 +159,10 @@ pub(super) async fn forward_page<R: Message + Default>(
 ) -> Result<R, Status> {
     let timeout: Duration = deadline.saturating_duration_since(Instant::now());
     match node.peers().forward_page(to, request, timeout).await {
-        Ok(answer) => R::decode(Bytes::from(answer.response)).map_err(|_garbled| page_expired()),
+        Ok(reply) => R::decode(Bytes::from(reply.response)).map_err(|_| page_expired()),
         // Pass API errors on to the client. Any other error means that the other node is unavailable.
         Err(PeerError::Remote(status)) if ApiError::from_status(&status).is_some() => Err(status),
-        Err(_away) => Err(page_expired()),
+        Err(_) => Err(page_expired()),
     }
 }
 
@@ -179,27 +179,27 @@ pub(super) struct FilledPage<T> {
     pub(super) more: bool,
 }
 
-/// Takes elements until `count` or `max_bytes` is reached. A page always has at least one element if there is one, so
+/// Takes elements until `count` or `max_bytes` is reached. Always takes the first element, even if it is too large, so
 /// that the list makes progress.
 pub(super) fn fill<T>(
     elements: impl Iterator<Item = T>,
     count: usize,
     max_bytes: usize,
-    bytes_of: impl Fn(&T) -> usize,
+    encoded_len: impl Fn(&T) -> usize,
 ) -> FilledPage<T> {
-    let (mut filled, mut bytes) = (Vec::new(), 0);
+    let (mut page, mut bytes) = (Vec::new(), 0);
     for element in elements {
-        bytes += bytes_of(&element) + FIELD_MAX_BYTES;
-        if !filled.is_empty() && (filled.len() >= count || bytes > max_bytes) {
+        bytes += encoded_len(&element) + FIELD_OVERHEAD_BYTES;
+        if !page.is_empty() && (page.len() >= count || bytes > max_bytes) {
             return FilledPage {
-                elements: filled,
+                elements: page,
                 more: true,
             };
         }
-        filled.push(element);
+        page.push(element);
     }
     FilledPage {
-        elements: filled,
+        elements: page,
         more: false,
     }
 }
@@ -212,14 +212,14 @@ pub(super) async fn fill_instances(
     count: usize,
     max_bytes: usize,
 ) -> Result<FilledPage<Arc<Instance>>, Status> {
-    let searched = selector.serving || !selector.matches.is_empty();
-    if !searched || state.instance_count() <= SEARCH_IN_PLACE_MAX {
+    let has_filter = selector.serving || !selector.matches.is_empty();
+    if !has_filter || state.instance_count() <= INLINE_SCAN_MAX {
         return Ok(select(state, selector, after.as_ref(), count, max_bytes));
     }
     let (state, selector) = (state.clone(), selector.clone());
     blocking::run(move || select(&state, &selector, after.as_ref(), count, max_bytes))
         .await
-        .map_err(|_stopped| error_status(NodeError::ShuttingDown, CallKind::Read))
+        .map_err(|_| error_status(NodeError::ShuttingDown, CallKind::Read))
 }
 
 fn select(
@@ -238,27 +238,27 @@ fn select(
 mod tests {
     use super::*;
 
-    fn filled(lengths: &[usize], count: usize) -> (usize, bool) {
-        let filled = fill(lengths.iter(), count, 100, |length| **length);
-        (filled.elements.len(), filled.more)
+    fn fill_page(lengths: &[usize], count: usize) -> (usize, bool) {
+        let page = fill(lengths.iter(), count, 100, |length| **length);
+        (page.elements.len(), page.more)
     }
 
     #[test]
     fn page_is_limited_by_count_and_size() {
-        assert_eq!(filled(&[1; 10], 3), (3, true));
-        assert_eq!(filled(&[1; 3], 3), (3, false));
+        assert_eq!(fill_page(&[1; 10], 3), (3, true));
+        assert_eq!(fill_page(&[1; 3], 3), (3, false));
         assert_eq!(
-            filled(&[44; 10], 9),
+            fill_page(&[44; 10], 9),
             (2, true),
             "two elements of 44 bytes and their tags take 100 bytes"
         );
-        assert_eq!(filled(&[45; 10], 9), (1, true));
-        assert_eq!(filled(&[], 9), (0, false));
+        assert_eq!(fill_page(&[45; 10], 9), (1, true));
+        assert_eq!(fill_page(&[], 9), (0, false));
     }
 
     #[test]
     fn page_has_at_least_one_element() {
-        assert_eq!(filled(&[1_000, 1], 9), (1, true));
-        assert_eq!(filled(&[1_000], 9), (1, false));
+        assert_eq!(fill_page(&[1_000, 1], 9), (1, true));
+        assert_eq!(fill_page(&[1_000], 9), (1, false));
     }
 }

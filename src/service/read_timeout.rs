@@ -1,8 +1,8 @@
 //! The read timeout of requests.
 //!
 //! The handler of a unary call runs when the whole message has arrived. Without a timeout, a client that sends the
-//! message byte by byte could keep its stream and the received bytes for as long as it likes. Streaming requests have
-//! no timeout: their handlers limit the memory of each stream.
+//! message byte by byte could tie up a stream and its buffer indefinitely. Streaming requests have no timeout: their
+//! handlers limit the memory of each stream.
 
 use std::{
     pin::Pin,
@@ -15,7 +15,7 @@ use http::Request;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
-use super::status::unreadable_request;
+use super::status::malformed_request;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -44,7 +44,7 @@ pub(super) fn with_read_timeout<B>(request: Request<B>) -> Request<TimedBody<B>>
 pub(super) struct TimedBody<B> {
     body: B,
     is_stream: bool,
-    /// The timer. It starts when the body first has to wait, because most messages are available immediately.
+    /// Started lazily on the first pending poll, because most messages are available immediately.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -66,7 +66,7 @@ where
             ready!(timer.as_mut().poll(cx));
         }
         let problem = format!("incomplete after {} s", READ_TIMEOUT.as_secs());
-        Poll::Ready(Some(Err(unreadable_request(&problem).into())))
+        Poll::Ready(Some(Err(malformed_request(&problem).into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -95,7 +95,7 @@ mod tests {
         wire::{ApiError, DESCRIPTOR_SET, Reason},
     };
 
-    fn trickle() -> Body {
+    fn slow_body() -> Body {
         let bytes = stream::repeat(Ok::<_, Infallible>(Bytes::from_static(&[0])));
         Body::from_stream(bytes.then(|byte| async {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -124,7 +124,7 @@ mod tests {
             ("/roster.v1.Registry/List", true),
             ("/roster.v1.Leases/KeepAlive", false),
         ] {
-            let request = Request::post(path).body(trickle()).unwrap();
+            let request = Request::post(path).body(slow_body()).unwrap();
             let mut frames = Body::new(with_read_timeout(request).into_body()).into_data_stream();
             let mut count = 0;
             while count < 100 && frames.next().await.is_some_and(|frame| frame.is_ok()) {

@@ -7,7 +7,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     call::{Freshness, ResponseStream, deadline, header, read},
     lists,
-    status::{CallKind, bad_read, bad_write, error_status, no_instance},
+    status::{CallKind, error_status, instance_not_found, invalid_read, invalid_write},
     watch,
 };
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
         header::Header,
         instance::{encoded, encoded_uncached},
         raw,
-        reply::registered_to_proto,
+        reply::register_effect_to_proto,
         request::{self, Write, WriteRequest},
         served::registry_server::Registry,
         time::duration_to_proto,
@@ -26,7 +26,6 @@ use crate::{
     },
 };
 
-/// The handlers of the service; cheap to clone.
 #[derive(Clone)]
 pub(super) struct RegistryService {
     node: Node,
@@ -49,7 +48,7 @@ impl Registry for RegistryService {
             header: header.encoded(),
             renew_after: renew_after(&instance),
             instance: encoded_uncached(&instance),
-            outcome: registered_to_proto(effect).into(),
+            outcome: register_effect_to_proto(effect).into(),
         }))
     }
 
@@ -58,7 +57,7 @@ impl Registry for RegistryService {
         request: Request<v1::BatchRegisterRequest>,
     ) -> Result<Response<v1::BatchRegisterResponse>, Status> {
         let deadline = deadline(request.metadata());
-        let batch = check_write(WriteRequest::BatchRegister(request.into_inner()))?;
+        let batch = validate_write(WriteRequest::BatchRegister(request.into_inner()))?;
         let Command::BatchRegister(BatchRegister { instances, .. }) = &batch.request.command else {
             return Err(unexpected_outcome());
         };
@@ -103,13 +102,13 @@ impl Registry for RegistryService {
 
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<raw::GetResponse>, Status> {
         let deadline = deadline(request.metadata());
-        let (key, options) = request::get(request.into_inner()).map_err(bad_read)?;
+        let (key, options) = request::get(request.into_inner()).map_err(invalid_read)?;
         let read = read(&self.node, options, deadline).await?;
         let Some(instance) = read.state.instance(&key) else {
-            return Err(no_instance(key, read.state.revision()));
+            return Err(instance_not_found(key, read.state.revision()));
         };
         Ok(Response::new(raw::GetResponse {
-            header: header(&self.node, read.state.revision(), Freshness::of(&read)).encoded(),
+            header: header(&self.node, read.state.revision(), Freshness::from_read(&read)).encoded(),
             instance: encoded(instance),
         }))
     }
@@ -136,7 +135,7 @@ impl Registry for RegistryService {
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let deadline = deadline(request.metadata());
-        watch::one(self.node.clone(), request.into_inner(), deadline)
+        watch::serve_watch(self.node.clone(), request.into_inner(), deadline)
             .await
             .map(Response::new)
     }
@@ -147,7 +146,10 @@ impl Registry for RegistryService {
         &self,
         request: Request<Streaming<v1::WatchManyRequest>>,
     ) -> Result<Response<Self::WatchManyStream>, Status> {
-        Ok(Response::new(watch::many(self.node.clone(), request.into_inner())))
+        Ok(Response::new(watch::serve_watch_many(
+            self.node.clone(),
+            request.into_inner(),
+        )))
     }
 }
 
@@ -155,24 +157,24 @@ fn renew_after(instance: &Instance) -> Option<prost_types::Duration> {
     instance.lease.map(|(_, ttl)| duration_to_proto(ttl.renew_after()))
 }
 
-/// Checks a write and proposes it. Returns the header of the response, and the outcome.
+/// Validates a write and proposes it. Returns the header of the response, and the outcome.
 pub(super) fn write(
     node: &Node,
     request: Request<WriteRequest>,
 ) -> impl Future<Output = Result<(Header<'_>, Outcome), Status>> {
     let deadline = deadline(request.metadata());
-    // The request is checked here, so that the future needn't hold it.
-    let write = check_write(request.into_inner());
+    // Validate outside the async block, so that the future doesn't capture the request.
+    let write = validate_write(request.into_inner());
     async move { propose(node, write?, deadline).await }
 }
 
-fn check_write(request: WriteRequest) -> Result<Write, Status> {
-    Write::new(request, random_id).map_err(bad_write)
+fn validate_write(request: WriteRequest) -> Result<Write, Status> {
+    Write::new(request, random_id).map_err(invalid_write)
 }
 
 async fn propose(node: &Node, write: Write, deadline: Instant) -> Result<(Header<'_>, Outcome), Status> {
-    let written = node.write(write, deadline).await;
-    let (revision, outcome) = written.map_err(|error| error_status(error, CallKind::Write))?;
+    let result = node.write(write, deadline).await;
+    let (revision, outcome) = result.map_err(|error| error_status(error, CallKind::Write))?;
     Ok((header(node, revision, Freshness::Linearizable), outcome))
 }
 

@@ -18,59 +18,59 @@ pub(super) enum CallKind {
     Write,
 }
 
-/// Returns the status for an error of the node.
+/// Converts a node error to a gRPC status.
 pub(super) fn error_status(error: NodeError, kind: CallKind) -> Status {
-    detail(error, kind).into_status()
+    to_api_error(error, kind).into_status()
 }
 
 /// Returns the status for a request with invalid fields.
-pub(super) fn invalid(errors: FieldErrors, kind: CallKind) -> Status {
+pub(super) fn invalid_fields(errors: FieldErrors, kind: CallKind) -> Status {
     let mut detail = ApiError::from(errors);
     detail.outcome = (kind == CallKind::Write).then_some(WriteOutcome::NotApplied);
     detail.into_status()
 }
 
 /// Returns the status for an instance that doesn't exist at `revision`.
-pub(super) fn no_instance(key: InstanceKey, revision: Revision) -> Status {
+pub(super) fn instance_not_found(key: InstanceKey, revision: Revision) -> Status {
     not_found(Rejection::InstanceNotFound(key), revision)
 }
 
 /// Returns the status for a lease that doesn't exist at `revision`.
-pub(super) fn no_lease(id: crate::model::LeaseId, revision: Revision) -> Status {
+pub(super) fn lease_not_found(id: crate::model::LeaseId, revision: Revision) -> Status {
     not_found(Rejection::LeaseNotFound(id), revision)
 }
 
-/// Returns a not-found status with the revision of the read. Errors have no header that could contain it.
-fn not_found(what: Rejection, revision: Revision) -> Status {
-    let mut detail = rejected(what);
+/// Returns a not-found status with the revision of the read. The revision goes into the details, because errors have no
+/// response header.
+fn not_found(rejection: Rejection, revision: Revision) -> Status {
+    let mut detail = rejection_to_api_error(rejection);
     detail.revision = Some(revision.0);
     detail.into_status()
 }
 
-/// Returns the status for a stream whose next message can't be read. The transport's own errors stay as they are.
+/// Returns the status for a stream whose next message can't be read. Transport errors pass through unchanged.
 pub(super) fn stream_error(status: Status) -> Status {
     match status.code() {
-        Code::OutOfRange | Code::Internal if status.details().is_empty() => unreadable_request(status.message()),
+        Code::OutOfRange | Code::Internal if status.details().is_empty() => malformed_request(status.message()),
         _ => status,
     }
 }
 
 /// Returns the status for a request that is incomplete, too long or not valid protobuf. Such a request has no effect.
-pub(super) fn unreadable_request(problem: &str) -> Status {
+pub(super) fn malformed_request(problem: &str) -> Status {
     let mut detail = ApiError::new(Reason::InvalidField, format!("could not read the request: {problem}"));
     detail.violations.push(("request".into(), problem.into()));
     detail.outcome = Some(WriteOutcome::NotApplied);
     detail.into_status()
 }
 
-/// Returns the details of an error of the node.
-pub(super) fn detail(error: NodeError, kind: CallKind) -> ApiError {
+pub(super) fn to_api_error(error: NodeError, kind: CallKind) -> ApiError {
     let message = error.to_string();
-    let mut unknown = false;
+    let mut outcome_unknown = false;
     let mut detail = match error {
         NodeError::Rejected { rejection, revision } => {
-            let mut detail = rejected(rejection);
-            // The details of a mismatch already have the record's revision, which is the one that the caller needs.
+            let mut detail = rejection_to_api_error(rejection);
+            // A revision mismatch already carries the record's revision, which is what the client needs.
             detail.revision.get_or_insert(revision.0);
             detail
         }
@@ -82,15 +82,15 @@ pub(super) fn detail(error: NodeError, kind: CallKind) -> ApiError {
         }
         NodeError::Behind => ApiError::new(Reason::NotReady, message),
         NodeError::LeaderChanged => {
-            unknown = true;
+            outcome_unknown = true;
             ApiError::new(Reason::LeaderChanged, message)
         }
         NodeError::OutcomeUnknown | NodeError::OutcomeForgotten => {
-            unknown = true;
+            outcome_unknown = true;
             ApiError::new(Reason::OutcomeUnknown, message)
         }
         NodeError::QuorumLost => {
-            unknown = true;
+            outcome_unknown = true;
             ApiError::new(Reason::NoQuorum, message)
         }
         NodeError::TooStale { age, max_age } => {
@@ -108,9 +108,9 @@ pub(super) fn detail(error: NodeError, kind: CallKind) -> ApiError {
             let quota = ("node".to_owned(), format!("queued {what}"));
             with_quota(ApiError::new(Reason::Overloaded, message), quota)
         }
-        NodeError::RevisionInFuture { present, .. } => {
+        NodeError::RevisionInFuture { current, .. } => {
             let mut detail = ApiError::new(Reason::RevisionInFuture, message);
-            detail.revision = Some(present.0);
+            detail.revision = Some(current.0);
             detail
         }
         NodeError::PageExpired => ApiError::new(Reason::PageExpired, message),
@@ -125,37 +125,37 @@ pub(super) fn detail(error: NodeError, kind: CallKind) -> ApiError {
     };
     detail.outcome = match kind {
         CallKind::Read => None,
-        CallKind::Write if unknown => Some(WriteOutcome::Unknown),
+        CallKind::Write if outcome_unknown => Some(WriteOutcome::Unknown),
         CallKind::Write => Some(WriteOutcome::NotApplied),
     };
     detail
 }
 
-fn rejected(rejection: Rejection) -> ApiError {
+fn rejection_to_api_error(rejection: Rejection) -> ApiError {
     let message = rejection.to_string();
-    let of_instance = |key: &InstanceKey| Some(("instance".to_owned(), key.to_string()));
-    let of_lease = |id: crate::model::LeaseId| Some(("lease".to_owned(), id.to_string()));
+    let instance_resource = |key: &InstanceKey| Some(("instance".to_owned(), key.to_string()));
+    let lease_resource = |id: crate::model::LeaseId| Some(("lease".to_owned(), id.to_string()));
     match rejection {
         Rejection::InstanceNotFound(key) => ApiError {
-            resource: of_instance(&key),
+            resource: instance_resource(&key),
             ..ApiError::new(Reason::InstanceNotFound, message)
         },
         Rejection::LeaseNotFound(id) => ApiError {
-            resource: of_lease(id),
+            resource: lease_resource(id),
             ..ApiError::new(Reason::LeaseNotFound, message)
         },
         Rejection::LeaseExists { lease_id, ttl } => ApiError {
-            resource: of_lease(lease_id),
+            resource: lease_resource(lease_id),
             metadata: [("ttl_ms".to_owned(), ttl.as_ms().to_string())].into(),
             ..ApiError::new(Reason::LeaseExists, message)
         },
         Rejection::RevisionMismatch { key, current } => ApiError {
-            resource: of_instance(&key),
+            resource: instance_resource(&key),
             revision: Some(current.0),
             ..ApiError::new(Reason::RevisionMismatch, message)
         },
         Rejection::Fenced { key, current } => ApiError {
-            resource: of_instance(&key),
+            resource: instance_resource(&key),
             metadata: [("incarnation".to_owned(), current.to_string())].into(),
             ..ApiError::new(Reason::Fenced, message)
         },
@@ -180,12 +180,12 @@ fn with_quota(mut detail: ApiError, quota: (String, String)) -> ApiError {
     detail
 }
 
-pub(super) fn bad_read(errors: FieldErrors) -> Status {
-    invalid(errors, CallKind::Read)
+pub(super) fn invalid_read(errors: FieldErrors) -> Status {
+    invalid_fields(errors, CallKind::Read)
 }
 
-pub(super) fn bad_write(errors: FieldErrors) -> Status {
-    invalid(errors, CallKind::Write)
+pub(super) fn invalid_write(errors: FieldErrors) -> Status {
+    invalid_fields(errors, CallKind::Write)
 }
 
 #[cfg(test)]
@@ -204,7 +204,7 @@ mod tests {
         )
     }
 
-    fn of(error: NodeError) -> ApiError {
+    fn write_error(error: NodeError) -> ApiError {
         let status = error_status(error, CallKind::Write);
         let detail = ApiError::from_status(&status).unwrap();
         assert_eq!(status.code(), detail.reason.code());
@@ -213,7 +213,7 @@ mod tests {
     }
 
     fn rejection(rejection: Rejection) -> ApiError {
-        let detail = of(NodeError::Rejected {
+        let detail = write_error(NodeError::Rejected {
             rejection,
             revision: Revision(9),
         });
@@ -223,25 +223,37 @@ mod tests {
 
     #[test]
     fn only_write_errors_have_outcome() {
-        let applied = |error| of(error).outcome == Some(WriteOutcome::NotApplied);
-        assert!(applied(NodeError::NoLeader));
-        assert!(applied(NodeError::NoQuorum { leader: None }));
-        assert!(applied(NodeError::ShuttingDown));
-        assert!(applied(NodeError::Overloaded { what: "writes" }));
-        assert!(applied(NodeError::DiskFull));
-        assert!(applied(NodeError::Rejected {
+        let is_not_applied = |error| write_error(error).outcome == Some(WriteOutcome::NotApplied);
+        assert!(is_not_applied(NodeError::NoLeader));
+        assert!(is_not_applied(NodeError::NoQuorum { leader: None }));
+        assert!(is_not_applied(NodeError::ShuttingDown));
+        assert!(is_not_applied(NodeError::Overloaded { what: "writes" }));
+        assert!(is_not_applied(NodeError::DiskFull));
+        assert!(is_not_applied(NodeError::Rejected {
             rejection: Rejection::LeaseNotFound(LeaseId(1)),
             revision: Revision(1)
         }));
-        assert_eq!(of(NodeError::LeaderChanged).outcome, Some(WriteOutcome::Unknown));
-        assert_eq!(of(NodeError::OutcomeUnknown).outcome, Some(WriteOutcome::Unknown));
-        assert_eq!(of(NodeError::OutcomeForgotten).outcome, Some(WriteOutcome::Unknown));
-        assert_eq!(detail(NodeError::NoLeader, CallKind::Read).outcome, None);
+        assert_eq!(
+            write_error(NodeError::LeaderChanged).outcome,
+            Some(WriteOutcome::Unknown)
+        );
+        assert_eq!(
+            write_error(NodeError::OutcomeUnknown).outcome,
+            Some(WriteOutcome::Unknown)
+        );
+        assert_eq!(
+            write_error(NodeError::OutcomeForgotten).outcome,
+            Some(WriteOutcome::Unknown)
+        );
+        assert_eq!(to_api_error(NodeError::NoLeader, CallKind::Read).outcome, None);
     }
 
     #[test]
     fn not_found_error_has_revision() {
-        for status in [no_instance(key(), Revision(7)), no_lease(LeaseId(3), Revision(7))] {
+        for status in [
+            instance_not_found(key(), Revision(7)),
+            lease_not_found(LeaseId(3), Revision(7)),
+        ] {
             let detail = ApiError::from_status(&status).unwrap();
             assert_eq!((detail.revision, detail.outcome), (Some(7), None));
             assert!(detail.resource.is_some());
@@ -252,20 +264,22 @@ mod tests {
     fn errors_have_their_details() {
         let leader = NodeName::parse("n2").unwrap();
         assert_eq!(
-            of(NodeError::NoQuorum { leader: Some(leader) }).leader.as_deref(),
+            write_error(NodeError::NoQuorum { leader: Some(leader) })
+                .leader
+                .as_deref(),
             Some("n2")
         );
         let stale = NodeError::TooStale {
             age: Some(Duration::from_secs(3)),
             max_age: Duration::from_secs(1),
         };
-        assert_eq!(of(stale).metadata["age_ms"], "3000");
+        assert_eq!(write_error(stale).metadata["age_ms"], "3000");
         let future = NodeError::RevisionInFuture {
-            asked: Revision(7),
-            present: Revision(5),
+            requested: Revision(7),
+            current: Revision(5),
         };
         assert_eq!(
-            (of(future.clone()).reason, of(future).revision),
+            (write_error(future.clone()).reason, write_error(future).revision),
             (Reason::RevisionInFuture, Some(5))
         );
         let mismatch = rejection(Rejection::RevisionMismatch {
@@ -311,7 +325,7 @@ mod tests {
                 revision: Revision(1),
             },
         ] {
-            let detail = of(error);
+            let detail = write_error(error);
             assert_eq!(detail.reason.code(), Code::ResourceExhausted);
             assert!(detail.quota.is_some() && detail.retry_after.is_some());
         }

@@ -1,7 +1,7 @@
 //! Encodes the responses of the server, and reserves the memory for each response before writing it.
 //!
 //! tonic's own codec starts with 8 KiB for every response and grows the buffer while it writes. Large responses, such
-//! as lists and watch steps, are then copied as the buffer grows, and small ones waste most of it.
+//! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of it.
 
 use std::marker::PhantomData;
 
@@ -13,8 +13,8 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-/// The initial size of a buffer. The requests and responses of most calls fit.
-const FIRST_BYTES: usize = 1024;
+/// The initial buffer size, large enough for most requests and responses.
+const INITIAL_BUFFER_BYTES: usize = 1024;
 /// The minimum growth of the buffer in bytes. If a response doesn't fit, more responses probably follow on the stream.
 const GROWTH_BYTES: usize = 4 * 1024;
 /// The number of bytes after which buffered responses of a stream are sent. tonic's own codec uses the same value.
@@ -47,7 +47,7 @@ where
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(FIRST_BYTES, YIELD_BYTES))
+        ProstDecoder::new(BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES))
     }
 }
 
@@ -71,7 +71,7 @@ impl<T: Message> Encoder for ResponseEncoder<T> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(FIRST_BYTES, YIELD_BYTES)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES)
     }
 }
 
@@ -87,17 +87,17 @@ mod tests {
     use super::*;
     use crate::wire::raw::GetResponse;
 
-    fn answer(bytes: usize) -> GetResponse {
-        let filling = u8::try_from(bytes % 251).expect("below 251");
+    fn response(bytes: usize) -> GetResponse {
+        let fill_byte = u8::try_from(bytes % 251).unwrap();
         GetResponse {
-            instance: Bytes::from(vec![filling; bytes]),
+            instance: Bytes::from(vec![fill_byte; bytes]),
             ..Default::default()
         }
     }
 
     /// Returns the bytes that a server sends for these responses.
-    fn sent(answers: &[GetResponse]) -> Vec<u8> {
-        let source = stream::iter(answers.iter().cloned().map(Ok));
+    fn encode_body(responses: &[GetResponse]) -> Vec<u8> {
+        let source = stream::iter(responses.iter().cloned().map(Ok));
         let encoder = ResponseCodec::<GetResponse, ()>::default().encoder();
         let unlimited = Some(usize::MAX);
         let body = EncodeBody::new_server(
@@ -123,7 +123,7 @@ mod tests {
             0,
             1,
             1_000,
-            FIRST_BYTES,
+            INITIAL_BUFFER_BYTES,
             1_100,
             3,
             GROWTH_BYTES,
@@ -133,19 +133,19 @@ mod tests {
             5_000_000,
             7,
         ];
-        let answers = sizes.map(answer);
+        let responses = sizes.map(response);
         let mut expected = Vec::new();
-        for answer in &answers {
+        for response in &responses {
             // A gRPC frame consists of a compression flag, the length and the message.
-            let length = u32::try_from(answer.encoded_len()).expect("the length fits into 32 bits");
+            let length = u32::try_from(response.encoded_len()).expect("the length fits into 32 bits");
             expected.push(0);
             expected.extend_from_slice(&length.to_be_bytes());
-            answer.encode(&mut expected).expect("writing to a Vec cannot fail");
+            response.encode(&mut expected).expect("writing to a Vec cannot fail");
         }
-        assert!(sent(&answers) == expected, "the bytes differ");
-        for answer in answers {
-            let alone = sent(std::slice::from_ref(&answer));
-            assert_eq!(alone.len(), answer.encoded_len() + 5);
+        assert!(encode_body(&responses) == expected, "the bytes differ");
+        for response in responses {
+            let body = encode_body(std::slice::from_ref(&response));
+            assert_eq!(body.len(), response.encoded_len() + 5);
         }
     }
 }

@@ -14,10 +14,10 @@ pub enum DecodeError {
     /// The message contains fields that this release doesn't know.
     #[error("written by a newer version than {}", env!("CARGO_PKG_VERSION"))]
     NewerVersion,
-    /// The message violates the rules of the model.
+    /// The message has invalid fields.
     #[error("invalid message: {0}")]
     Fields(#[from] FieldErrors),
-    /// The data ends too early or can't be read.
+    /// The data is truncated or can't be read.
     #[error("read failed: {0}")]
     Io(#[from] std::io::Error),
     /// The length prefix of an item exceeds the limit.
@@ -35,13 +35,10 @@ pub enum DecodeError {
 
 /// Decodes a message that affects the replicated state, and fails if it has fields that this version doesn't know.
 /// prost drops such fields, so a node that applied the rest would diverge from the others.
-///
-/// # Errors
-/// The bytes are malformed, or a newer version wrote them.
 pub fn decode_known<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeError> {
     let length = bytes.remaining();
     let message = M::decode(bytes)?;
-    // Dropped fields make the message shorter than the bytes.
+    // If prost dropped unknown fields, the re-encoded message is shorter than the input.
     if message.encoded_len() == length {
         Ok(message)
     } else {
@@ -50,7 +47,7 @@ pub fn decode_known<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeEr
 }
 
 /// Returns the error for a `oneof` or a message that is missing.
-pub(super) fn unset(field: &str) -> DecodeError {
+pub(super) fn missing_field(field: &str) -> DecodeError {
     FieldErrors::one(
         &Path::Root.field(field),
         "is missing, or has a type that this version does not know",

@@ -3,7 +3,7 @@
 
 use super::{
     DecodeError,
-    field::{Fields, Path},
+    field::{Path, Validator},
 };
 use crate::model::LeaseId;
 
@@ -11,27 +11,24 @@ use crate::model::LeaseId;
 #[must_use]
 pub fn ids_to_deltas(ids: &[LeaseId]) -> Vec<u64> {
     debug_assert!(ids.is_sorted_by(|a, b| a < b), "lease ids must be ascending and unique");
-    let mut before = 0;
+    let mut previous = 0;
     ids.iter()
         .map(|id| {
-            let delta = id.0.saturating_sub(before);
-            before = id.0;
+            let delta = id.0.saturating_sub(previous);
+            previous = id.0;
             delta
         })
         .collect()
 }
 
 /// Decodes ids. The result is ascending and unique, and doesn't contain 0.
-///
-/// # Errors
-/// A difference is 0, or a sum exceeds the greatest id.
 pub fn ids_from_deltas(deltas: &[u64]) -> Result<Vec<LeaseId>, DecodeError> {
-    Ok(Fields::check(|fields| {
-        fields.lease_ids(&Path::Root.field("renewals"), deltas)
+    Ok(Validator::run(|validator| {
+        validator.lease_ids(&Path::Root.field("renewals"), deltas)
     })?)
 }
 
-impl Fields {
+impl Validator {
     pub(crate) fn lease_ids(&mut self, path: &Path<'_>, deltas: &[u64]) -> Option<Vec<LeaseId>> {
         let mut last = 0_u64;
         let mut ids = Vec::with_capacity(deltas.len());
@@ -41,7 +38,7 @@ impl Fields {
                 _ => {
                     return self.reject(
                         &path.item(index),
-                        format_args!("leads to an invalid lease id (delta {delta})"),
+                        format_args!("decodes to an invalid lease id (delta {delta})"),
                     );
                 }
             };

@@ -1,7 +1,8 @@
-//! Checks the fields of messages, and collects all violations with their paths.
+//! Validates the fields of messages, and collects all violations with their paths.
 //!
-//! A method of [`Fields`] takes a field and its [`Path`]. It returns the checked value, or it records a violation and
-//! returns `None`. Paths are built on the stack and only formatted for violations, so they cost valid requests nothing.
+//! A method of [`Validator`] takes a field and its [`Path`]. It returns the validated value, or it records a violation
+//! and returns `None`. Paths are built on the stack and only formatted for violations, so valid requests don't allocate
+//! them.
 
 use std::{fmt, net::IpAddr};
 
@@ -10,8 +11,8 @@ use crate::model::limits::ADDRESS_MAX_BYTES;
 
 /// The maximum number of violations in an error. Any others are only counted.
 pub const VIOLATIONS_MAX: usize = 32;
-/// The size in bytes at which an error accepts no more violations. Violations are sent in a trailer, and some gRPC
-/// libraries limit trailers to 8 KiB.
+/// The size limit of the violations in one error. Violations are sent in a trailer, and some gRPC libraries limit
+/// trailers to 8 KiB.
 pub const VIOLATIONS_MAX_BYTES: usize = 4 << 10;
 /// The maximum number of characters that an error quotes from a value in the request.
 const QUOTE_MAX_CHARS: usize = 64;
@@ -63,11 +64,11 @@ impl fmt::Display for Path<'_> {
 
 /// Returns text from a request in quotes, escaped and truncated.
 pub(crate) fn quote(text: &str) -> String {
-    let mut cut: String = text.chars().take(QUOTE_MAX_CHARS).collect();
-    if cut.len() < text.len() {
-        cut.push('…');
+    let mut truncated: String = text.chars().take(QUOTE_MAX_CHARS).collect();
+    if truncated.len() < text.len() {
+        truncated.push('…');
     }
-    format!("{cut:?}")
+    format!("{truncated:?}")
 }
 
 /// An invalid field.
@@ -75,7 +76,7 @@ pub(crate) fn quote(text: &str) -> String {
 pub struct Violation {
     /// The path of the field, such as `instance.ports[2].number`.
     pub path: String,
-    /// The problem, worded as the rest of a sentence that starts with the path.
+    /// The description, such as "must not be empty".
     pub problem: String,
 }
 
@@ -102,7 +103,7 @@ impl FieldErrors {
         &self.violations
     }
 
-    /// Returns the number of further violations.
+    /// Returns the number of violations that were omitted because of the limits.
     #[must_use]
     pub fn omitted(&self) -> usize {
         self.omitted
@@ -155,38 +156,38 @@ impl From<FieldErrors> for ApiError {
     }
 }
 
-/// Checks the fields of one message, and collects the violations.
+/// Validates the fields of one message, and collects the violations.
 #[derive(Debug, Default)]
-pub struct Fields {
+pub struct Validator {
     errors: FieldErrors,
-    /// True if a node has accepted the message before; see [`Self::check_stored`].
+    /// True if a node has accepted the message before; see [`Self::run_stored`].
     stored: bool,
 }
 
-impl Fields {
-    /// Runs `read`, and returns its value or the violations that it recorded.
-    pub(crate) fn check<T>(read: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
-        let mut fields = Self::default();
-        let value = read(&mut fields);
-        value.filter(|_| fields.errors.is_empty()).ok_or(fields.errors)
+impl Validator {
+    /// Runs `validate`, and returns its value or the violations that it recorded.
+    pub(crate) fn run<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
+        let mut validator = Self::default();
+        let value = validate(&mut validator);
+        value.filter(|_| validator.errors.is_empty()).ok_or(validator.errors)
     }
 
-    /// Like [`Self::check`], for a message from the log, a snapshot or another node. It only checks what the types of
-    /// the model require, because a release with higher limits may have accepted the message.
-    pub(crate) fn check_stored<T>(read: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
-        Self::check(|fields| {
-            fields.stored = true;
-            read(fields)
+    /// Like [`Self::run`], for a message from the log, a snapshot or another node. Skips the API limits, because a
+    /// release with higher limits may have accepted the message.
+    pub(crate) fn run_stored<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
+        Self::run(|validator| {
+            validator.stored = true;
+            validate(validator)
         })
     }
 
-    /// Returns whether the limits for requests of clients apply.
+    /// Returns whether the API limits apply.
     pub(crate) fn enforces_limits(&self) -> bool {
         !self.stored
     }
 
-    /// Records the violation that `problem` finds, if the limits for requests of clients apply.
-    pub(crate) fn limit<P: fmt::Display>(
+    /// Calls `problem` and records the violation that it returns, but only if the API limits apply.
+    pub(crate) fn enforce_limit<P: fmt::Display>(
         &mut self,
         path: &Path<'_>,
         problem: impl FnOnce() -> Option<P>,
@@ -211,7 +212,7 @@ impl Fields {
         }
     }
 
-    /// Checks that a message is set.
+    /// Validates that a message is set.
     pub(crate) fn required<T>(&mut self, path: &Path<'_>, value: Option<T>) -> Option<T> {
         if value.is_none() {
             self.reject::<T>(path, "must be set");
@@ -219,7 +220,7 @@ impl Fields {
         value
     }
 
-    /// Checks that a number isn't negative.
+    /// Validates that a number isn't negative.
     pub(crate) fn number(&mut self, path: &Path<'_>, value: i64) -> Option<u64> {
         self.accept(
             path,
@@ -227,7 +228,8 @@ impl Fields {
         )
     }
 
-    /// Checks that an optional number isn't negative. The outer `None` is a violation, the inner one an unset field.
+    /// Validates that an optional number isn't negative. Returns `None` if the field is invalid, and `Some(None)` if it
+    /// is unset.
     pub(crate) fn optional_number(&mut self, path: &Path<'_>, value: Option<i64>) -> Option<Option<u64>> {
         match value {
             None => Some(None),
@@ -235,7 +237,7 @@ impl Fields {
         }
     }
 
-    /// Checks a `bool` in a `oneof`, where only true has a meaning.
+    /// Validates a `bool` in a `oneof`, which must be true if set.
     pub(crate) fn must_be_true(&mut self, path: &Path<'_>, value: bool) -> Option<()> {
         if value {
             Some(())
@@ -244,20 +246,20 @@ impl Fields {
         }
     }
 
-    /// Checks the length of a list.
-    pub(crate) fn at_most(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {
-        self.limit(path, || {
+    /// Validates the length of a list.
+    pub(crate) fn max_len(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {
+        self.enforce_limit(path, || {
             (count > limit).then(|| format!("has {count} elements; at most {limit} are allowed"))
         })
     }
 
-    /// Checks free text. It must not contain control characters, but may be empty.
+    /// Validates free text. It must not contain control characters, but may be empty.
     pub(crate) fn text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
-        self.limit(path, || text_problem(&text, max_bytes))?;
+        self.enforce_limit(path, || text_problem(&text, max_bytes))?;
         Some(text)
     }
 
-    /// Checks free text that must not be empty.
+    /// Validates free text that must not be empty.
     pub(crate) fn non_empty_text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
         if text.is_empty() {
             self.reject(path, "must not be empty")
@@ -266,9 +268,9 @@ impl Fields {
         }
     }
 
-    /// Checks an IPv4 address, IPv6 address or host name.
+    /// Validates an IPv4 address, IPv6 address or host name.
     pub(crate) fn address(&mut self, path: &Path<'_>, text: String) -> Option<String> {
-        self.limit(path, || address_problem(&text))?;
+        self.enforce_limit(path, || address_problem(&text))?;
         Some(text)
     }
 }
@@ -281,9 +283,10 @@ pub(super) fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
     Some(format!("contains the control character {control:?}"))
 }
 
-/// Returns the problem with an address. Host names follow RFC 1123, but may also contain `_`, as container names do.
+/// Returns the reason why an address is invalid, if it is. Host names follow RFC 1123, but may also contain `_`, as
+/// container names do.
 fn address_problem(text: &str) -> Option<&'static str> {
-    const WANTED: &str = "must be an IPv4 address, an IPv6 address or a host name, without port or brackets";
+    const INVALID_ADDRESS: &str = "must be an IPv4 address, an IPv6 address or a host name, without port or brackets";
     if text.is_empty() {
         return Some("must not be empty");
     }
@@ -293,7 +296,7 @@ fn address_problem(text: &str) -> Option<&'static str> {
     if text.parse::<IpAddr>().is_ok() {
         return None;
     }
-    let label_is_fine = |label: &str| {
+    let is_valid_label = |label: &str| {
         (1..=63).contains(&label.len())
             && label
                 .bytes()
@@ -306,10 +309,10 @@ fn address_problem(text: &str) -> Option<&'static str> {
         .rsplit('.')
         .next()
         .is_some_and(|label| label.bytes().all(|b| b.is_ascii_digit()));
-    if text.split('.').all(label_is_fine) && !last_is_number {
+    if text.split('.').all(is_valid_label) && !last_is_number {
         None
     } else {
-        Some(WANTED)
+        Some(INVALID_ADDRESS)
     }
 }
 
@@ -380,9 +383,9 @@ mod tests {
 
     #[test]
     fn excess_violations_are_only_counted() {
-        let errors = Fields::check::<()>(|fields| {
+        let errors = Validator::validate::<()>(|validator| {
             for index in 0..10_000 {
-                fields.reject::<()>(&Path::Root.field("tags").item(index), "is wrong");
+                validator.reject::<()>(&Path::Root.field("tags").item(index), "is wrong");
             }
             None
         })

@@ -19,7 +19,7 @@ pub struct Header<'a> {
     pub term: Term,
     /// The revision of the registry that the response reflects. For a write, the revision after it.
     pub revision: Revision,
-    /// Whether the response comes from the node's own state and may be outdated.
+    /// Whether the response comes from the node's local state and may be outdated.
     pub stale: bool,
     /// The maximum age of a stale response. `None` if it is unknown.
     pub age: Option<Duration>,
@@ -28,7 +28,7 @@ pub struct Header<'a> {
 }
 
 impl Header<'_> {
-    /// Converts the header to a message.
+    /// Converts the header to protobuf.
     #[must_use]
     pub fn to_proto(&self) -> v1::Header {
         v1::Header {
@@ -42,7 +42,7 @@ impl Header<'_> {
         }
     }
 
-    /// Encodes the header, for frequent responses that contain it as bytes.
+    /// Encodes the header, for embedding in a pre-encoded response.
     #[must_use]
     pub fn encoded(&self) -> Bytes {
         self.to_proto().encode_to_vec().into()

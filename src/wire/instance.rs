@@ -7,7 +7,7 @@ use prost::{Message as _, encoding::decode_varint};
 
 use super::{
     DecodeError,
-    field::{Fields, Path, text_problem},
+    field::{Path, Validator, text_problem},
     time::{timestamp_from_proto, timestamp_to_proto},
     v1,
     writer::Writer,
@@ -21,12 +21,12 @@ use crate::model::{
     },
 };
 
-/// The maximum size of a change without the owner's fields of its record: lease, revisions and timestamps.
-const OUTPUT_BYTES: usize = 96;
+/// The maximum size that an encoded change adds to its `InstanceSpec`: lease, revisions and timestamps.
+const OVERHEAD_MAX_BYTES: usize = 96;
 /// The offset of the record's length in an encoded change. The change's kind and the record's tag precede it.
 const RECORD_LENGTH_OFFSET: usize = 3;
 
-/// Converts a key to a message.
+/// Converts a key to protobuf.
 #[must_use]
 pub fn key_to_proto(key: &InstanceKey) -> v1::InstanceKey {
     let KeyParts { namespace, service, id } = &**key;
@@ -37,7 +37,7 @@ pub fn key_to_proto(key: &InstanceKey) -> v1::InstanceKey {
     }
 }
 
-/// Converts a status to its value in messages.
+/// Converts a status to its protobuf enum.
 #[must_use]
 pub fn status_to_proto(status: Status) -> v1::instance::Status {
     match status {
@@ -58,10 +58,7 @@ fn status_from_proto(status: i32) -> Status {
     }
 }
 
-/// Converts a complete record to a message.
-///
-/// # Panics
-/// Never: an encoded record can always be decoded.
+/// Converts a complete record to protobuf.
 #[must_use]
 pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
     v1::Instance::decode(encoded_uncached(instance)).expect("an encoded record can be decoded")
@@ -93,7 +90,7 @@ pub fn encoded_removal(key: &InstanceKey, reason: v1::change::Reason, revision: 
     change.encode_to_vec().into()
 }
 
-/// Returns an encoded record. Its bytes are a part of those that [`encoded_put`] returns.
+/// Returns an encoded record. The bytes are a slice of the cached change that [`encoded_put`] returns.
 #[must_use]
 pub fn encoded(instance: &Instance) -> Bytes {
     let put = cached_put(instance);
@@ -106,7 +103,7 @@ pub fn encoded(instance: &Instance) -> Bytes {
 /// until it is listed or watched.
 #[must_use]
 pub fn encoded_uncached(instance: &Instance) -> Bytes {
-    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OUTPUT_BYTES);
+    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);
     Writer(&mut bytes).instance(instance);
     bytes.into()
 }
@@ -118,7 +115,7 @@ fn cached_put(instance: &Instance) -> &Bytes {
 }
 
 fn encode_put(instance: &Instance, revision: Revision) -> Bytes {
-    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OUTPUT_BYTES);
+    let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);
     let mut change = Writer(&mut bytes);
     change.enumeration(1, v1::change::Kind::Put.into());
     change.message(2, |record| record.instance(instance));
@@ -127,16 +124,15 @@ fn encode_put(instance: &Instance, revision: Revision) -> Bytes {
     Bytes::copy_from_slice(&bytes)
 }
 
-/// Reads a record that a node has written.
-///
-/// # Errors
-/// The model can't represent a value.
+/// Decodes a record from a snapshot or a peer.
 pub fn instance_from_proto(instance: v1::Instance) -> Result<Instance, DecodeError> {
-    Ok(Fields::check_stored(|fields| fields.instance(&Path::Root, instance))?)
+    Ok(Validator::run_stored(|validator| {
+        validator.instance(&Path::Root, instance)
+    })?)
 }
 
-impl Fields {
-    /// Reads a required key.
+impl Validator {
+    /// Decodes a required key.
     pub(crate) fn key(&mut self, path: &Path<'_>, key: Option<v1::InstanceKey>) -> Option<InstanceKey> {
         let v1::InstanceKey { namespace, service, id } = self.required(path, key)?;
         let namespace = self.namespace(&path.field("namespace"), &namespace);
@@ -145,7 +141,7 @@ impl Fields {
         Some(InstanceKey::new(namespace?, service?, id?))
     }
 
-    /// Reads a namespace. An empty one means the default.
+    /// Decodes a namespace. An empty one means the default.
     pub(crate) fn namespace(&mut self, path: &Path<'_>, text: &str) -> Option<Namespace> {
         let default = Namespace::default();
         if text.is_empty() || text == default.as_str() {
@@ -155,7 +151,8 @@ impl Fields {
         }
     }
 
-    /// Reads the fields `namespace` and `all_namespaces` of the message at `path`. The inner `None` means all.
+    /// Decodes the fields `namespace` and `all_namespaces` of the message at `path`. Returns `Some(None)` for all
+    /// namespaces.
     pub(crate) fn namespaces(&mut self, path: &Path<'_>, namespace: &str, all: bool) -> Option<Option<Namespace>> {
         match (all, namespace) {
             (false, _) => self.namespace(&path.field("namespace"), namespace).map(Some),
@@ -167,12 +164,12 @@ impl Fields {
         }
     }
 
-    /// Reads a status, which must be known. The outer `None` is a violation, the inner one an unset field.
+    /// Decodes a status, which must be known. Returns `None` if the field is invalid, and `Some(None)` if it is unset.
     pub(crate) fn status(&mut self, path: &Path<'_>, status: i32) -> Option<Option<Status>> {
         match v1::instance::Status::try_from(status) {
             Ok(v1::instance::Status::Unspecified) => Some(None),
             Ok(_) => Some(Some(status_from_proto(status))),
-            Err(_) => self.reject(path, format_args!("has the unknown value {status}")),
+            Err(_) => self.reject(path, format_args!("has unknown value {status}")),
         }
     }
 
@@ -184,11 +181,11 @@ impl Fields {
         }
     }
 
-    /// Checks tags, and collects them into a set.
+    /// Validates tags, and collects them into a set.
     pub(crate) fn tags<T: FromIterator<String>>(&mut self, path: &Path<'_>, tags: Vec<String>) -> Option<T> {
-        self.at_most(path, tags.len(), TAGS_MAX)?;
-        let check = |(index, tag)| self.non_empty_text(&path.item(index), tag, TAG_MAX_BYTES);
-        Some(tags.into_iter().enumerate().filter_map(check).collect())
+        self.max_len(path, tags.len(), TAGS_MAX)?;
+        let validate = |(index, tag)| self.non_empty_text(&path.item(index), tag, TAG_MAX_BYTES);
+        Some(tags.into_iter().enumerate().filter_map(validate).collect())
     }
 
     pub(crate) fn metadata(
@@ -196,21 +193,21 @@ impl Fields {
         path: &Path<'_>,
         metadata: BTreeMap<String, String>,
     ) -> Option<BTreeMap<String, String>> {
-        self.at_most(path, metadata.len(), METADATA_MAX)?;
+        self.max_len(path, metadata.len(), METADATA_MAX)?;
         for (key, value) in &metadata {
-            self.limit(&path.entry(key), || text_problem(value, METADATA_VALUE_MAX_BYTES));
-            self.check_metadata_key(path, key);
+            self.enforce_limit(&path.entry(key), || text_problem(value, METADATA_VALUE_MAX_BYTES));
+            self.validate_metadata_key(path, key);
         }
         Some(metadata)
     }
 
-    /// Checks a metadata key. `path` is the path of the map or list that contains it.
-    pub(crate) fn check_metadata_key(&mut self, path: &Path<'_>, key: &str) {
-        self.limit(&path.entry(key), || metadata_key_problem(key));
+    /// Validates a metadata key. `path` is the path of the map or list that contains it.
+    pub(crate) fn validate_metadata_key(&mut self, path: &Path<'_>, key: &str) {
+        self.enforce_limit(&path.entry(key), || metadata_key_problem(key));
     }
 
-    /// Reads the owner's fields of a record.
-    pub(crate) fn spec(&mut self, path: &Path<'_>, sent: v1::Instance) -> Option<InstanceSpec> {
+    /// Decodes the client-settable fields of a record.
+    pub(crate) fn spec(&mut self, path: &Path<'_>, proto: v1::Instance) -> Option<InstanceSpec> {
         let v1::Instance {
             key,
             address,
@@ -223,14 +220,14 @@ impl Fields {
             metadata,
             status,
             incarnation,
-            // Output-only fields, which clients may set without an effect.
+            // Output-only fields, which are ignored in requests.
             lease_id: _,
             ttl: _,
             create_revision: _,
             mod_revision: _,
             registered_at: _,
             updated_at: _,
-        } = sent;
+        } = proto;
         let key = self.key(&path.field("key"), key);
         let address = self.address(&path.field("address"), address);
         let ports = self.ports(&path.field("ports"), ports);
@@ -255,7 +252,7 @@ impl Fields {
             status: status?.unwrap_or_default(),
             incarnation: Incarnation(incarnation?),
         };
-        self.limit(path, || {
+        self.enforce_limit(path, || {
             let size = spec.encoded_bytes();
             (size > RECORD_MAX_BYTES).then(|| format!("is {size} bytes long; at most {RECORD_MAX_BYTES} are allowed"))
         })?;
@@ -263,13 +260,13 @@ impl Fields {
     }
 
     fn ports(&mut self, path: &Path<'_>, ports: Vec<v1::Port>) -> Option<Vec<Port>> {
-        self.at_most(path, ports.len(), PORTS_MAX)?;
-        let mut read = Vec::with_capacity(ports.len());
+        self.max_len(path, ports.len(), PORTS_MAX)?;
+        let mut valid_ports = Vec::with_capacity(ports.len());
         let count = ports.len();
         for (index, port) in ports.into_iter().enumerate() {
-            read.extend(self.port(&path.item(index), port));
+            valid_ports.extend(self.port(&path.item(index), port));
         }
-        (read.len() == count).then_some(read)
+        (valid_ports.len() == count).then_some(valid_ports)
     }
 
     fn port(&mut self, path: &Path<'_>, port: v1::Port) -> Option<Port> {
@@ -301,28 +298,29 @@ impl Fields {
         })
     }
 
-    /// Reads a complete record that a node has written.
-    pub(crate) fn instance(&mut self, path: &Path<'_>, mut sent: v1::Instance) -> Option<Instance> {
-        let lease_id = self.number(&path.field("lease_id"), sent.lease_id);
-        let ttl = match sent.ttl.take() {
+    /// Decodes a complete record from a snapshot or a peer.
+    pub(crate) fn instance(&mut self, path: &Path<'_>, mut proto: v1::Instance) -> Option<Instance> {
+        let lease_id = self.number(&path.field("lease_id"), proto.lease_id);
+        let ttl = match proto.ttl.take() {
             None => Some(None),
             Some(ttl) => self.ttl(&path.field("ttl"), ttl).map(Some),
         };
-        let create_revision = self.number(&path.field("create_revision"), sent.create_revision);
-        let mod_revision = self.number(&path.field("mod_revision"), sent.mod_revision);
-        let instant = |fields: &mut Self, name, sent: Option<prost_types::Timestamp>| match timestamp_from_proto(
-            sent.unwrap_or_default(),
-        ) {
-            Some(ms) => Some(ms),
-            None => fields.reject(&path.field(name), "must be a valid time after 1970"),
-        };
-        let registered_at_ms = instant(self, "registered_at", sent.registered_at);
-        let updated_at_ms = instant(self, "updated_at", sent.updated_at);
-        let spec = self.spec(path, sent);
+        let create_revision = self.number(&path.field("create_revision"), proto.create_revision);
+        let mod_revision = self.number(&path.field("mod_revision"), proto.mod_revision);
+        let timestamp_ms =
+            |validator: &mut Self, name, proto: Option<prost_types::Timestamp>| match timestamp_from_proto(
+                proto.unwrap_or_default(),
+            ) {
+                Some(ms) => Some(ms),
+                None => validator.reject(&path.field(name), "must be a valid time after 1970"),
+            };
+        let registered_at_ms = timestamp_ms(self, "registered_at", proto.registered_at);
+        let updated_at_ms = timestamp_ms(self, "updated_at", proto.updated_at);
+        let spec = self.spec(path, proto);
         let lease = match (lease_id?, ttl?) {
             (0, None) => None,
             (id, Some(ttl)) if id > 0 => Some((LeaseId(id), ttl)),
-            _ => return self.reject(&path.field("ttl"), "must be set if lease_id is set, and only then"),
+            _ => return self.reject(&path.field("ttl"), "must be set if and only if lease_id is set"),
         };
         Some(Instance {
             spec: spec?,
@@ -352,7 +350,7 @@ fn metadata_key_problem(key: &str) -> Option<String> {
 }
 
 impl Writer<'_> {
-    /// Writes the owner's fields of a `roster.v1.Instance`.
+    /// Writes the client-settable fields of a `roster.v1.Instance`.
     fn spec(&mut self, spec: &InstanceSpec) {
         let InstanceSpec {
             key,
@@ -372,12 +370,12 @@ impl Writer<'_> {
         for port in ports {
             self.message(3, |message| message.port(port));
         }
-        self.number_or_zero(4, (*weight).into());
+        self.optional_number(4, (*weight).into());
         self.text(5, region);
         self.text(6, zone);
         self.text(7, version);
         for tag in tags.iter() {
-            self.block(8, tag.as_bytes());
+            self.bytes(8, tag.as_bytes());
         }
         for (key, value) in metadata.iter() {
             self.message(9, |entry| {
@@ -428,8 +426,8 @@ impl Writer<'_> {
         self.number(22, create_revision.0);
         self.number(23, mod_revision.0);
         for (tag, unix_ms) in [(24, *registered_at_ms), (25, *updated_at_ms)] {
-            let instant = timestamp_to_proto(unix_ms);
-            self.message(tag, |time| time.seconds_and_nanos(instant.seconds, instant.nanos));
+            let timestamp = timestamp_to_proto(unix_ms);
+            self.message(tag, |time| time.seconds_and_nanos(timestamp.seconds, timestamp.nanos));
         }
     }
 }

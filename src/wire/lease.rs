@@ -6,7 +6,7 @@ use crate::{
     registry::RenewalOutcome,
 };
 
-/// Converts a lease to a message.
+/// Converts a lease to protobuf.
 #[must_use]
 pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
     v1::Lease {
@@ -18,7 +18,7 @@ pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
     }
 }
 
-/// Converts the result of a renewal to a message. `None` means that the renewal wasn't committed in time.
+/// Converts the result of a renewal to protobuf. `None` means that the renewal wasn't committed in time.
 #[must_use]
 pub fn renewal_to_proto(lease_id: LeaseId, renewal: Option<RenewalOutcome>) -> v1::RenewResult {
     use v1::renew_result::Outcome;

@@ -14,9 +14,9 @@ use crate::{
 /// An entry to propose.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
-    /// The entry as the state machine applies it.
+    /// The decoded entry, for the state machine.
     pub entry: Entry,
-    /// The entry as the log contains it.
+    /// The protobuf form of the entry, for the log.
     pub message: internal::Entry,
 }
 
@@ -41,10 +41,7 @@ impl Proposal {
     }
 }
 
-/// Reads an entry from a message.
-///
-/// # Errors
-/// A command is malformed, or the entry violates the rules of the model.
+/// Decodes an entry from a message.
 pub fn entry_from_proto(entry: internal::Entry) -> Result<Entry, DecodeError> {
     let internal::Entry {
         stamp_ns,

@@ -1,4 +1,4 @@
-//! Members of the cluster, and positions in its history.
+//! Cluster members and watch positions.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use prost::Message as _;
 
 use super::{
     FieldErrors,
-    field::{Fields, Path},
+    field::{Path, Validator},
     internal, v1,
 };
 use crate::model::{ClusterId, Member, NodeId, NodeName, Position, Revision, limits::INITIAL_MEMBERS_MAX};
@@ -15,7 +15,7 @@ use crate::model::{ClusterId, Member, NodeId, NodeName, Position, Revision, limi
 /// The maximum length of `host:port`: a host name, a colon and five digits.
 const HOST_PORT_MAX_BYTES: usize = 253 + 1 + 5;
 
-/// Converts a member to a message of the API.
+/// Converts a member to its API message.
 #[must_use]
 pub fn member_to_proto(member: &Member) -> v1::Member {
     let role = if member.voter {
@@ -32,7 +32,7 @@ pub fn member_to_proto(member: &Member) -> v1::Member {
     }
 }
 
-/// Converts a member to a message between nodes. The message doesn't say whether the member is a voter.
+/// Converts a member to its peer protocol message, which omits whether the member is a voter.
 #[must_use]
 pub fn member_to_node_info(member: &Member) -> internal::NodeInfo {
     internal::NodeInfo {
@@ -43,12 +43,9 @@ pub fn member_to_node_info(member: &Member) -> internal::NodeInfo {
     }
 }
 
-/// Reads the members of a new cluster, which are all voters.
-///
-/// # Errors
-/// Lists all violations with their paths, such as `members[1].node_id`.
+/// Decodes the members of a new cluster, which are all voters.
 pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<Member>, FieldErrors> {
-    Fields::check(|fields| {
+    Validator::run(|validator| {
         let root = Path::Root;
         let path = root.field("members");
         if infos.len() > INITIAL_MEMBERS_MAX {
@@ -56,25 +53,25 @@ pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<
                 "has {} members; a new cluster can have at most {INITIAL_MEMBERS_MAX}",
                 infos.len()
             );
-            return fields.reject(&path, problem);
+            return validator.reject(&path, problem);
         }
         let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
         let mut members = Vec::with_capacity(infos.len());
         for (index, info) in infos.into_iter().enumerate() {
             let path = path.item(index);
             if !ids.insert(info.node_id) {
-                fields.reject::<()>(&path.field("node_id"), "is also the id of another member");
+                validator.reject::<()>(&path.field("node_id"), "duplicates another member's id");
             }
             if !names.insert(info.name.clone()) {
-                fields.reject::<()>(&path.field("name"), "is also the name of another member");
+                validator.reject::<()>(&path.field("name"), "duplicates another member's name");
             }
-            members.extend(fields.member(&path, info));
+            members.extend(validator.member(&path, info));
         }
         Some(members)
     })
 }
 
-/// Converts a position to a message.
+/// Converts a position to protobuf.
 #[must_use]
 pub fn position_to_proto(position: Position) -> v1::Position {
     v1::Position {
@@ -83,13 +80,13 @@ pub fn position_to_proto(position: Position) -> v1::Position {
     }
 }
 
-/// Encodes a position, for frequent responses that contain it as bytes.
+/// Encodes a position, for embedding in a pre-encoded response.
 #[must_use]
 pub fn encoded_position(position: Position) -> Bytes {
     position_to_proto(position).encode_to_vec().into()
 }
 
-impl Fields {
+impl Validator {
     fn member(&mut self, path: &Path<'_>, info: internal::NodeInfo) -> Option<Member> {
         if info.node_id == 0 {
             self.reject::<()>(&path.field("node_id"), "must not be 0");

@@ -1,20 +1,24 @@
-//! Converts between the types of the model and Protobuf messages: those of the API, between nodes and on disk.
+//! Converts between model types and the protobuf messages of the API, the peer protocol and the on-disk format.
 //!
 //! Every encoding round-trips. Decoding accepts any input without a panic, and reports all invalid fields at once.
-//! Conversions do no I/O and know no state: only the registry can tell whether a lease exists.
+//! Conversions are stateless and do no I/O: only the registry can tell whether a lease exists.
 //!
-//! | module | converts |
+//! | module | contents |
 //! |---|---|
-//! | [`request`] | client requests to checked values; enforces the limits of the API |
-//! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | the types of the model, in both directions |
+//! | [`request`] | validation of client requests, including the API limits |
+//! | [`field`] | field validation and field paths |
+//! | [`decode`] | strict decoding of replicated data, and decode errors |
+//! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | conversions of the model types |
 //! | [`header`] | response headers |
-//! | [`error`] | errors to and from `google.rpc.Status` |
-//! | [`raw`] | responses that contain encoded records and headers |
-//! | [`codec`] | responses of the server to gRPC frames |
-//! | [`page_token`] | positions in a list to and from opaque text |
+//! | [`codec`] | the server's gRPC codec |
+//! | [`page_token`] | opaque page tokens |
 //! | [`log`], [`snapshot`], [`reply`], [`deltas`] | log records, snapshots and messages between nodes |
 //! | [`settings`] | replicated settings |
-//! | `writer` | fields to bytes, without an intermediate message |
+//! | `remembered_request` | the snapshot items that deduplicate retries |
+//! | `writer` | protobuf encoding without an intermediate message |
+//!
+//! [`v1`] (API messages), [`error`] (error details) and [`raw`] (pre-encoded responses) are re-exported from
+//! `roster_api`.
 
 pub mod codec;
 pub mod decode;
@@ -50,7 +54,7 @@ pub use roster_api::{error, raw, v1};
     reason = "generated"
 )]
 mod generated {
-    /// The server of the API. Its most frequent responses have the types of [`super::raw`].
+    /// The API's server stubs. The most frequent responses use the types of [`super::raw`].
     pub mod served {
         include!(concat!(env!("OUT_DIR"), "/served/roster.v1.rs"));
     }

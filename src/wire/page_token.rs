@@ -4,9 +4,9 @@
 //! token = hex(version:u8 cluster_id:u64 node_id:u64 pin_id:u64 revision:u64 request_hash:u32 cursor:text crc32c:u32)
 //! ```
 //!
-//! A token names the node that pins the state being listed, so every other node can forward the request there. Tokens
-//! aren't secret and grant no permission. The checksum only detects mistakes, so the content of a token is checked like
-//! any request.
+//! A token identifies the node that pins the state being listed, so every other node can forward the request there.
+//! Tokens aren't secret and grant no permission. The checksum only detects mistakes, so the content of a token is
+//! validated like any request.
 
 use bytes::Buf as _;
 
@@ -86,7 +86,7 @@ impl Cursor for InstanceKey {
 
 /// The error for text that isn't a page token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("is invalid; pass back the unchanged next_page_token of the same method")]
+#[error("is invalid; use the next_page_token from the previous response")]
 pub struct PageTokenError;
 
 /// Returns a hash that identifies a list request, so that its page tokens aren't used with another one. `encoded` can
@@ -112,13 +112,10 @@ impl<C: Cursor> PageToken<C> {
     }
 
     /// Decodes a token.
-    ///
-    /// # Errors
-    /// The text wasn't created by [`Self::encode`].
     pub fn decode(text: &str) -> Result<Self, PageTokenError> {
         let bytes = from_hex(text).ok_or(PageTokenError)?;
-        let (payload, sum) = bytes.split_last_chunk::<4>().ok_or(PageTokenError)?;
-        if crc32c::crc32c(payload) != u32::from_be_bytes(*sum) {
+        let (payload, checksum) = bytes.split_last_chunk::<4>().ok_or(PageTokenError)?;
+        if crc32c::crc32c(payload) != u32::from_be_bytes(*checksum) {
             return Err(PageTokenError);
         }
         Self::from_payload(payload).ok_or(PageTokenError)
@@ -180,12 +177,20 @@ mod tests {
     #[test]
     fn modified_page_tokens_are_rejected() {
         let text = token(LeaseId(7)).encode();
-        for at in 0..text.len() {
-            let mut touched = text.clone().into_bytes();
-            touched[at] = if touched[at] == b'0' { b'1' } else { b'0' };
-            let touched = String::from_utf8(touched).unwrap();
-            assert_eq!(PageToken::<LeaseId>::decode(&touched), Err(PageTokenError), "{at}");
-            assert_eq!(PageToken::<LeaseId>::decode(&text[..at]), Err(PageTokenError), "{at}");
+        for offset in 0..text.len() {
+            let mut corrupted = text.clone().into_bytes();
+            corrupted[offset] = if corrupted[offset] == b'0' { b'1' } else { b'0' };
+            let corrupted = String::from_utf8(corrupted).unwrap();
+            assert_eq!(
+                PageToken::<LeaseId>::decode(&corrupted),
+                Err(PageTokenError),
+                "{offset}"
+            );
+            assert_eq!(
+                PageToken::<LeaseId>::decode(&text[..offset]),
+                Err(PageTokenError),
+                "{offset}"
+            );
         }
         for text in ["x", "0", "ä", "zz", &"0".repeat(1 << 20)] {
             assert_eq!(PageToken::<LeaseId>::decode(text), Err(PageTokenError));

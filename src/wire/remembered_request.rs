@@ -1,4 +1,4 @@
-//! Remembered requests and their outcomes, as snapshots contain them.
+//! The snapshot encoding of the request outcomes that deduplicate retries.
 
 use std::sync::Arc;
 
@@ -6,18 +6,17 @@ use bytes::Bytes;
 
 use super::{
     DecodeError,
-    decode::unset,
-    field::{Fields, Path},
+    decode::missing_field,
+    field::{Path, Validator},
     instance::{instance_from_proto, instance_to_proto},
     internal::{self, request_item::Outcome as Proto},
-    reply::{registered_from_proto, registered_to_proto, reply_from_proto, reply_to_proto},
+    reply::{register_effect_from_proto, register_effect_to_proto, reply_from_proto, reply_to_proto},
 };
 use crate::{
     model::{LeaseId, LeaseTime, LogIndex, Revision, Ttl},
     registry::{CommandReply, FirstOutcome, RememberedRequest},
 };
 
-/// Encodes a remembered request.
 pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::RequestItem {
     let RememberedRequest {
         id,
@@ -36,7 +35,7 @@ pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::Re
             updated_at_ms,
         } => Proto::Registered(internal::RegisteredItem {
             revision: revision.0,
-            outcome: registered_to_proto(*effect).into(),
+            outcome: register_effect_to_proto(*effect).into(),
             lease_id: lease.map_or(0, |(id, _)| id.0),
             ttl_ms: lease.map_or(0, |(_, ttl)| ttl.as_ms()),
             create_revision: create_revision.0,
@@ -65,10 +64,6 @@ pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::Re
     }
 }
 
-/// Decodes a remembered request.
-///
-/// # Errors
-/// The item violates the rules of the model.
 pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<RememberedRequest, DecodeError> {
     let internal::RequestItem {
         request_id,
@@ -77,8 +72,8 @@ pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<Rem
         outcome,
     } = item;
     let path = Path::Root.field("request");
-    let id = Fields::check(|fields| fields.request_id(&path.field("request_id"), &request_id))?;
-    let (revision, outcome) = match outcome.ok_or_else(|| unset("request.outcome"))? {
+    let id = Validator::run(|validator| validator.request_id(&path.field("request_id"), &request_id))?;
+    let (revision, outcome) = match outcome.ok_or_else(|| missing_field("request.outcome"))? {
         Proto::Registered(registered) => registered_item_from_proto(registered)?,
         Proto::Updated(internal::UpdatedItem {
             revision,
@@ -94,7 +89,7 @@ pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<Rem
         }
     };
     Ok(RememberedRequest {
-        id: id.ok_or_else(|| unset("request.request_id"))?,
+        id: id.ok_or_else(|| missing_field("request.request_id"))?,
         checksum,
         applied_at: LeaseTime(applied_ns),
         revision,
@@ -117,13 +112,14 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
         0 => None,
         id => {
             let root = Path::Root;
-            let ttl =
-                Fields::check(|fields| fields.accept(&root.field("request.registered.ttl_ms"), Ttl::from_ms(ttl_ms)))?;
+            let ttl = Validator::run(|validator| {
+                validator.accept(&root.field("request.registered.ttl_ms"), Ttl::from_ms(ttl_ms))
+            })?;
             Some((LeaseId(id), ttl))
         }
     };
     let outcome = FirstOutcome::Registered {
-        effect: registered_from_proto(outcome)?,
+        effect: register_effect_from_proto(outcome)?,
         lease,
         create_revision: Revision(create_revision),
         mod_revision: Revision(mod_revision),

@@ -1,4 +1,4 @@
-//! Responses of the state machine, as the leader sends them to followers that forwarded requests.
+//! State machine replies, which the leader returns to followers for forwarded requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,8 +7,8 @@ use prost::Message as _;
 
 use super::{
     DecodeError,
-    decode::unset,
-    field::{Fields, Path},
+    decode::missing_field,
+    field::{Path, Validator},
     instance::{encoded_uncached, instance_from_proto, key_to_proto},
     internal::{self, invalid_field::Problem},
     settings::settings_to_proto,
@@ -19,7 +19,7 @@ use crate::{
     registry::{CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, RenewalOutcome, Settings},
 };
 
-/// Converts a command's reply to a message. `index` is the log index at which the command was applied.
+/// Converts a command's reply to protobuf. `index` is the log index at which the command was applied.
 #[must_use]
 pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::CommandReply {
     use internal::command_reply::Result as Proto;
@@ -27,7 +27,7 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
     let result = match result {
         Ok(Outcome::Registered { instance, effect }) => Proto::Registered(internal::Registered {
             instance: encoded_uncached(instance),
-            outcome: registered_to_proto(*effect).into(),
+            outcome: register_effect_to_proto(*effect).into(),
         }),
         Ok(Outcome::BatchRegistered { changed }) => {
             Proto::BatchRegistered(internal::BatchRegistered { changed: *changed })
@@ -65,10 +65,7 @@ pub fn reply_to_proto(index: LogIndex, reply: &CommandReply) -> internal::Comman
     }
 }
 
-/// Reads the reply to a command.
-///
-/// # Errors
-/// The reply violates the rules of the model.
+/// Decodes the reply to a command.
 pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, CommandReply), DecodeError> {
     use internal::command_reply::Result as Proto;
     let internal::CommandReply {
@@ -76,14 +73,14 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
         log_index,
         result,
     } = reply;
-    let result = match result.ok_or_else(|| unset("result"))? {
+    let result = match result.ok_or_else(|| missing_field("result"))? {
         Proto::Registered(internal::Registered { instance, outcome }) => Ok(Outcome::Registered {
-            effect: registered_from_proto(outcome)?,
-            instance: record(&instance)?,
+            effect: register_effect_from_proto(outcome)?,
+            instance: decode_record(&instance)?,
         }),
         Proto::BatchRegistered(internal::BatchRegistered { changed }) => Ok(Outcome::BatchRegistered { changed }),
         Proto::Updated(internal::Updated { instance, changed }) => Ok(Outcome::Updated {
-            instance: (!instance.is_empty()).then(|| record(&instance)).transpose()?,
+            instance: (!instance.is_empty()).then(|| decode_record(&instance)).transpose()?,
             changed,
         }),
         Proto::Deregistered(internal::Deregistered { existed }) => Ok(Outcome::Deregistered { existed }),
@@ -95,7 +92,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             own,
         }) => Ok(Outcome::Granted(LeaseInfo {
             lease_id: LeaseId(lease_id),
-            ttl: ttl(ttl_ms)?,
+            ttl: decode_ttl(ttl_ms)?,
             remaining: Duration::from_millis(remaining_ms),
             instances,
             own,
@@ -103,8 +100,9 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
         Proto::Revoked(internal::Revoked { existed, removed }) => Ok(Outcome::Revoked { existed, removed }),
         Proto::Format(format) => Ok(Outcome::FormatSet { format }),
         Proto::Settings(settings) => {
-            let settings =
-                Fields::check_stored(|fields| Some(fields.settings_change(&Path::Root.field("settings"), settings)))?;
+            let settings = Validator::run_stored(|validator| {
+                Some(validator.settings_change(&Path::Root.field("settings"), settings))
+            })?;
             // All settings are set, so the defaults have no effect.
             Ok(Outcome::SettingsChanged(settings.applied_to(&Settings::default())))
         }
@@ -114,9 +112,9 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
     Ok((LogIndex(log_index), CommandReply { revision, result }))
 }
 
-/// Converts the effect of a Register to its value in messages.
+/// Converts the effect of a Register to its protobuf enum.
 #[must_use]
-pub fn registered_to_proto(effect: RegisterEffect) -> v1::register_response::Outcome {
+pub fn register_effect_to_proto(effect: RegisterEffect) -> v1::register_response::Outcome {
     match effect {
         RegisterEffect::Created => v1::register_response::Outcome::Created,
         RegisterEffect::Changed => v1::register_response::Outcome::Changed,
@@ -125,19 +123,19 @@ pub fn registered_to_proto(effect: RegisterEffect) -> v1::register_response::Out
     }
 }
 
-pub(super) fn registered_from_proto(outcome: i32) -> Result<RegisterEffect, DecodeError> {
+pub(super) fn register_effect_from_proto(outcome: i32) -> Result<RegisterEffect, DecodeError> {
     match v1::register_response::Outcome::try_from(outcome) {
         Ok(v1::register_response::Outcome::Created) => Ok(RegisterEffect::Created),
         Ok(v1::register_response::Outcome::Changed) => Ok(RegisterEffect::Changed),
         Ok(v1::register_response::Outcome::Unchanged) => Ok(RegisterEffect::Unchanged),
         Ok(v1::register_response::Outcome::TookOver) => Ok(RegisterEffect::TookOver),
-        Ok(v1::register_response::Outcome::Unspecified) | Err(_) => Err(unset("registered.outcome")),
+        Ok(v1::register_response::Outcome::Unspecified) | Err(_) => Err(missing_field("registered.outcome")),
     }
 }
 
 fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
     use internal::rejection::Rejection as Proto;
-    let sent = match rejection {
+    let proto = match rejection {
         Rejection::InstanceNotFound(key) => Proto::InstanceNotFound(key_to_proto(key)),
         Rejection::LeaseNotFound(id) => Proto::LeaseNotFound(id.0),
         Rejection::LeaseExists { lease_id, ttl } => Proto::LeaseExists(internal::LeaseExists {
@@ -169,24 +167,24 @@ fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
             })
         }
     };
-    internal::Rejection { rejection: Some(sent) }
+    internal::Rejection { rejection: Some(proto) }
 }
 
 fn rejection_from_proto(rejection: internal::Rejection) -> Result<Rejection, DecodeError> {
     use internal::rejection::Rejection as Proto;
-    Ok(match rejection.rejection.ok_or_else(|| unset("rejection"))? {
-        Proto::InstanceNotFound(instance) => Rejection::InstanceNotFound(key(Some(instance))?),
+    Ok(match rejection.rejection.ok_or_else(|| missing_field("rejection"))? {
+        Proto::InstanceNotFound(instance) => Rejection::InstanceNotFound(decode_key(Some(instance))?),
         Proto::LeaseNotFound(id) => Rejection::LeaseNotFound(LeaseId(id)),
         Proto::LeaseExists(internal::LeaseExists { lease_id, ttl_ms }) => Rejection::LeaseExists {
             lease_id: LeaseId(lease_id),
-            ttl: ttl(ttl_ms)?,
+            ttl: decode_ttl(ttl_ms)?,
         },
-        Proto::RevisionMismatch(internal::RevisionMismatch { key: of, current }) => Rejection::RevisionMismatch {
-            key: key(of)?,
+        Proto::RevisionMismatch(internal::RevisionMismatch { key, current }) => Rejection::RevisionMismatch {
+            key: decode_key(key)?,
             current: Revision(current),
         },
-        Proto::Fenced(internal::Fenced { key: of, current }) => Rejection::Fenced {
-            key: key(of)?,
+        Proto::Fenced(internal::Fenced { key, current }) => Rejection::Fenced {
+            key: decode_key(key)?,
             current: Incarnation(current),
         },
         Proto::TooManyInstances(internal::LimitReached { lease_id, limit }) => Rejection::TooManyInstances {
@@ -211,7 +209,7 @@ fn problem_to_proto(problem: FieldProblem) -> (Problem, u64) {
         FieldProblem::TooManyTags(tags) => (Problem::TooManyTags, tags),
         FieldProblem::TooManyMetadataEntries(entries) => (Problem::TooManyMetadataEntries, entries),
         FieldProblem::RecordTooLarge(bytes) => (Problem::RecordTooLarge, bytes),
-        FieldProblem::BelowCurrentNumber(number) => (Problem::BelowCurrentNumber, number),
+        FieldProblem::BelowCurrentUsage(number) => (Problem::BelowCurrentNumber, number),
         FieldProblem::AboveFormatMax(max) => (Problem::AboveFormatMax, max),
         FieldProblem::BelowFormatInUse(format) => (Problem::BelowFormatInUse, format),
     }
@@ -227,14 +225,14 @@ fn problem_from_proto(problem: i32, value: u64) -> Result<FieldProblem, DecodeEr
         Ok(Problem::TooManyTags) => FieldProblem::TooManyTags(value),
         Ok(Problem::TooManyMetadataEntries) => FieldProblem::TooManyMetadataEntries(value),
         Ok(Problem::RecordTooLarge) => FieldProblem::RecordTooLarge(value),
-        Ok(Problem::BelowCurrentNumber) => FieldProblem::BelowCurrentNumber(value),
+        Ok(Problem::BelowCurrentNumber) => FieldProblem::BelowCurrentUsage(value),
         Ok(Problem::AboveFormatMax) => FieldProblem::AboveFormatMax(value),
         Ok(Problem::BelowFormatInUse) => FieldProblem::BelowFormatInUse(value),
-        Ok(Problem::Unspecified) | Err(_) => return Err(unset("rejection.invalid_field.problem")),
+        Ok(Problem::Unspecified) | Err(_) => return Err(missing_field("rejection.invalid_field.problem")),
     })
 }
 
-/// Converts the results of renewals to a message. `revision` is the revision after the renewals.
+/// Converts the results of renewals to protobuf. `revision` is the revision after the renewals.
 #[must_use]
 pub fn renewals_to_proto(renewals: &[RenewalOutcome], revision: Revision) -> internal::RenewalReplies {
     let replies = renewals
@@ -256,10 +254,7 @@ pub fn renewals_to_proto(renewals: &[RenewalOutcome], revision: Revision) -> int
     }
 }
 
-/// Reads the results of renewals, and the revision after them.
-///
-/// # Errors
-/// A TTL is out of range.
+/// Decodes the results of renewals, and the revision after them.
 pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<RenewalOutcome>, Revision), DecodeError> {
     let renewals = replies
         .replies
@@ -267,7 +262,7 @@ pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<Re
         .map(|reply| match reply.ttl_ms {
             0 => Ok(RenewalOutcome::NotFound),
             ms => Ok(RenewalOutcome::Renewed {
-                ttl: ttl(ms)?,
+                ttl: decode_ttl(ms)?,
                 instances: reply.instances,
             }),
         })
@@ -275,16 +270,18 @@ pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<Re
     Ok((renewals, Revision(replies.revision)))
 }
 
-fn record(instance: &Bytes) -> Result<Arc<Instance>, DecodeError> {
+fn decode_record(instance: &Bytes) -> Result<Arc<Instance>, DecodeError> {
     instance_from_proto(v1::Instance::decode(&instance[..])?).map(Arc::new)
 }
 
-fn key(key: Option<v1::InstanceKey>) -> Result<InstanceKey, DecodeError> {
-    Ok(Fields::check(|fields| fields.key(&Path::Root.field("key"), key))?)
+fn decode_key(key: Option<v1::InstanceKey>) -> Result<InstanceKey, DecodeError> {
+    Ok(Validator::run(|validator| {
+        validator.key(&Path::Root.field("key"), key)
+    })?)
 }
 
-fn ttl(ms: u64) -> Result<Ttl, DecodeError> {
-    Ok(Fields::check(|fields| {
-        fields.accept(&Path::Root.field("ttl_ms"), Ttl::from_ms(ms))
+fn decode_ttl(ms: u64) -> Result<Ttl, DecodeError> {
+    Ok(Validator::run(|validator| {
+        validator.accept(&Path::Root.field("ttl_ms"), Ttl::from_ms(ms))
     })?)
 }

@@ -1,12 +1,13 @@
 //! Selectors: `roster.v1.Selector`.
 //!
 //! A selector with an unknown scope, field name or operator is rejected. If a node ignored a condition, clients could
-//! send traffic to the wrong instances. A scope of a later version looks like a missing one, so that is rejected, too.
+//! send traffic to the wrong instances. A scope added in a newer release decodes as unset, so an unset scope is
+//! rejected, too.
 
 use std::collections::BTreeSet;
 
 use super::{
-    field::{Fields, Path, quote},
+    field::{Path, Validator, quote},
     v1,
 };
 use crate::model::{
@@ -19,7 +20,7 @@ use crate::model::{
 
 const METADATA_PREFIX: &str = "metadata.";
 
-/// Converts a selector to a message.
+/// Converts a selector to protobuf.
 #[must_use]
 pub fn selector_to_proto(selector: &Selector) -> v1::Selector {
     use v1::selector::Scope as Proto;
@@ -68,8 +69,8 @@ fn match_to_proto(condition: &Match) -> v1::Match {
     }
 }
 
-impl Fields {
-    /// Reads a required selector.
+impl Validator {
+    /// Decodes a required selector.
     pub(crate) fn selector(&mut self, path: &Path<'_>, selector: Option<v1::Selector>) -> Option<Selector> {
         let v1::Selector {
             namespace,
@@ -96,8 +97,8 @@ impl Fields {
             Some(Proto::ServicePrefix(prefix)) => {
                 let path = path.field("service_prefix");
                 let prefix = self.non_empty_text(&path, prefix, NAME_MAX_BYTES)?;
-                let in_names = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
-                if prefix.chars().all(in_names) {
+                let is_name_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_');
+                if prefix.chars().all(is_name_char) {
                     Some(Scope::Prefix(prefix))
                 } else {
                     self.reject(&path, "contains a character that is not allowed in service names")
@@ -115,7 +116,7 @@ impl Fields {
         if names.is_empty() {
             return self.reject(path, "must not be empty");
         }
-        self.at_most(path, names.len(), SELECTOR_SERVICES_MAX)?;
+        self.max_len(path, names.len(), SELECTOR_SERVICES_MAX)?;
         let mut services = BTreeSet::new();
         let mut valid = true;
         for (index, name) in names.iter().enumerate() {
@@ -128,25 +129,22 @@ impl Fields {
     }
 
     fn matches(&mut self, path: &Path<'_>, matches: Vec<v1::Match>) -> Option<Vec<Match>> {
-        self.at_most(path, matches.len(), SELECTOR_MATCHES_MAX)?;
+        self.max_len(path, matches.len(), SELECTOR_MATCHES_MAX)?;
         let count = matches.len();
-        let mut read = Vec::with_capacity(count);
+        let mut parsed = Vec::with_capacity(count);
         for (index, condition) in matches.into_iter().enumerate() {
-            read.extend(self.one_match(&path.item(index), condition));
+            parsed.extend(self.condition(&path.item(index), condition));
         }
-        (read.len() == count).then_some(read)
+        (parsed.len() == count).then_some(parsed)
     }
 
-    fn one_match(&mut self, path: &Path<'_>, condition: v1::Match) -> Option<Match> {
+    fn condition(&mut self, path: &Path<'_>, condition: v1::Match) -> Option<Match> {
         use v1::r#match::Op;
         let field = self.match_field(&path.field("field"), &condition.field);
         let op = match Op::try_from(condition.op) {
             Ok(Op::Unspecified) => self.reject(&path.field("op"), "must be set"),
             Ok(op) => Some(op),
-            Err(_) => self.reject(
-                &path.field("op"),
-                format_args!("has the unknown value {}", condition.op),
-            ),
+            Err(_) => self.reject(&path.field("op"), format_args!("has unknown value {}", condition.op)),
         };
         let values_path = path.field("values");
         let values = self.match_values(&values_path, field.as_ref(), condition.values);
@@ -190,23 +188,23 @@ impl Fields {
         field: Option<&MatchField>,
         values: Vec<String>,
     ) -> Option<BTreeSet<String>> {
-        self.at_most(path, values.len(), MATCH_VALUES_MAX)?;
+        self.max_len(path, values.len(), MATCH_VALUES_MAX)?;
         let mut valid = true;
-        let mut read = BTreeSet::new();
+        let mut parsed = BTreeSet::new();
         for (index, value) in values.into_iter().enumerate() {
             let path = path.item(index);
             let value = if field == Some(&MatchField::Status) {
-                // Case doesn't matter in requests, so store the name as the model prints it.
+                // Statuses are case-insensitive in requests, so store the canonical name.
                 let name = Status::from_name(&value).map(|status| status.name().to_owned());
                 self.accept(&path, name.ok_or("must be STARTING, UP, DRAINING or DOWN"))
             } else {
                 self.text(&path, value, METADATA_VALUE_MAX_BYTES)
             };
             match value {
-                Some(value) => drop(read.insert(value)),
+                Some(value) => drop(parsed.insert(value)),
                 None => valid = false,
             }
         }
-        valid.then_some(read)
+        valid.then_some(parsed)
     }
 }

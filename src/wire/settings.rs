@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use super::{
-    field::{Fields, Path},
+    field::{Path, Validator},
     internal, v1,
 };
 use crate::{
@@ -52,9 +52,9 @@ pub(super) fn format_from_proto(format: internal::SetFormat) -> Format {
     }
 }
 
-impl Fields {
-    /// Reads a change of settings.
-    pub(super) fn settings_change(&mut self, path: &Path<'_>, sent: v1::Settings) -> SettingsChange {
+impl Validator {
+    /// Decodes a change of settings.
+    pub(super) fn settings_change(&mut self, path: &Path<'_>, proto: v1::Settings) -> SettingsChange {
         let v1::Settings {
             max_instances,
             max_leases,
@@ -62,7 +62,7 @@ impl Fields {
             max_fences,
             format_max,
             max_remembered_requests,
-        } = sent;
+        } = proto;
         let mut limit = |field: &str, value: Option<i64>, range: RangeInclusive<i64>| {
             let (value, range) = (value?, if self.enforces_limits() { range } else { 1..=i64::MAX });
             if range.contains(&value) {
@@ -97,8 +97,9 @@ mod tests {
     #[test]
     fn limits_out_of_range_are_rejected() {
         let settings = settings_to_proto(&Settings::default());
-        let check =
-            |settings| Fields::check(|fields| Some(fields.settings_change(&Path::Root.field("settings"), settings)));
+        let check = |settings| {
+            Validator::run(|validator| Some(validator.settings_change(&Path::Root.field("settings"), settings)))
+        };
         check(settings).unwrap();
         let errors = check(v1::Settings {
             max_leases: Some(i64::MAX),

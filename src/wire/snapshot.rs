@@ -18,9 +18,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     DecodeError,
-    decode::unset,
+    decode::missing_field,
     decode_known,
-    field::{Fields, Path},
+    field::{Path, Validator},
     instance::{instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     remembered_request::{request_item_from_proto, request_item_to_proto},
@@ -38,7 +38,7 @@ pub const ITEM_MAX_BYTES: usize = 1 << 20;
 const ITEM_INSTANCE_TAG: u32 = 3;
 const INSTANCE_ITEM_INSTANCE_TAG: u32 = 1;
 
-/// Converts an item to a message.
+/// Converts an item to protobuf.
 #[must_use]
 pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
     use internal::snapshot_item::Item;
@@ -96,14 +96,11 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
     internal::SnapshotItem { item: Some(item) }
 }
 
-/// Reads an item from a message.
-///
-/// # Errors
-/// The item violates the rules of the model.
+/// Decodes a snapshot item.
 pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeError> {
     use internal::snapshot_item::Item;
     let item = match item.item {
-        None => return Err(unset("item")),
+        None => return Err(missing_field("item")),
         Some(Item::Format(format)) => SnapshotItem::Format(format_from_proto(format)),
         Some(Item::State(internal::StateItem {
             revision,
@@ -135,14 +132,14 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             deadline_ns,
         })) => SnapshotItem::Lease {
             lease_id: LeaseId(lease_id),
-            ttl: Fields::check(|fields| {
-                fields.accept(&Path::Root.field("lease").field("ttl_ms"), Ttl::from_ms(ttl_ms))
+            ttl: Validator::run(|validator| {
+                validator.accept(&Path::Root.field("lease").field("ttl_ms"), Ttl::from_ms(ttl_ms))
             })?,
             own,
             deadline: LeaseTime(deadline_ns),
         },
         Some(Item::Instance(internal::InstanceItem { instance })) => {
-            let instance = instance.ok_or_else(|| unset("instance.instance"))?;
+            let instance = instance.ok_or_else(|| missing_field("instance.instance"))?;
             SnapshotItem::Instance(Arc::new(instance_from_proto(instance)?))
         }
         Some(Item::Fence(internal::FenceItem {
@@ -150,7 +147,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             incarnation,
             until_ns,
         })) => SnapshotItem::Fence {
-            key: Fields::check(|fields| fields.key(&Path::Root.field("fence").field("key"), key))?,
+            key: Validator::run(|validator| validator.key(&Path::Root.field("fence").field("key"), key))?,
             incarnation: Incarnation(incarnation),
             until: LeaseTime(until_ns),
         },
@@ -186,7 +183,7 @@ pub fn state_hash(state: &State) -> [u8; 32] {
 pub struct ItemReader<R> {
     body: R,
     buffer: Vec<u8>,
-    ended: bool,
+    done: bool,
 }
 
 impl<R: Read> ItemReader<R> {
@@ -195,7 +192,7 @@ impl<R: Read> ItemReader<R> {
         Self {
             body,
             buffer: Vec::new(),
-            ended: false,
+            done: false,
         }
     }
 
@@ -203,8 +200,8 @@ impl<R: Read> ItemReader<R> {
         let Some(length) = self.read_length()? else {
             return Ok(None);
         };
-        let fits = usize::try_from(length).ok().filter(|&length| length <= ITEM_MAX_BYTES);
-        let Some(length) = fits else {
+        let valid_length = usize::try_from(length).ok().filter(|&length| length <= ITEM_MAX_BYTES);
+        let Some(length) = valid_length else {
             return Err(DecodeError::TooLong {
                 claimed: length,
                 limit: ITEM_MAX_BYTES,
@@ -242,11 +239,11 @@ impl<R: Read> Iterator for ItemReader<R> {
     type Item = Result<SnapshotItem, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
+        if self.done {
             return None;
         }
         let item = self.read_item().transpose();
-        self.ended = !matches!(item, Some(Ok(_)));
+        self.done = !matches!(item, Some(Ok(_)));
         item
     }
 }

@@ -1,16 +1,13 @@
-//! Reads the TTLs and other durations of requests.
+//! Decodes the TTLs and other durations of requests.
 
 use std::time::Duration;
 
 pub use roster_api::time::{duration_from_proto, duration_to_proto, timestamp_from_proto, timestamp_to_proto};
 
-use super::field::{Fields, Path};
+use super::field::{Path, Validator};
 use crate::model::{Ttl, TtlError};
 
-/// Reads a TTL.
-///
-/// # Errors
-/// The TTL isn't between 1 s and 24 h, or isn't in whole milliseconds.
+/// Decodes a TTL.
 pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> {
     let duration = duration_from_proto(duration).ok_or(TtlError)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
@@ -21,13 +18,13 @@ pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> 
         .and_then(Ttl::from_ms)
 }
 
-impl Fields {
+impl Validator {
     pub(crate) fn ttl(&mut self, path: &Path<'_>, duration: prost_types::Duration) -> Option<Ttl> {
         self.accept(path, ttl_from_proto(duration))
     }
 
-    /// Reads an optional duration, which must not be negative. The outer `None` is a violation, the inner one an unset
-    /// field.
+    /// Decodes an optional duration, which must not be negative. Returns `None` if the field is invalid, and
+    /// `Some(None)` if it is unset.
     pub(crate) fn duration(
         &mut self,
         path: &Path<'_>,
@@ -36,7 +33,7 @@ impl Fields {
         match duration.map(duration_from_proto) {
             None => Some(None),
             Some(Some(duration)) => Some(Some(duration)),
-            Some(None) => self.reject(path, "must be 0 s or more, with nanos from 0 to 999999999"),
+            Some(None) => self.reject(path, "must be non-negative, with nanos from 0 to 999999999"),
         }
     }
 }
@@ -46,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ttl_range_and_precision_are_checked() {
+    fn ttl_range_and_precision_are_validated() {
         let ttl = |seconds, nanos| ttl_from_proto(prost_types::Duration { seconds, nanos }).map(Ttl::as_ms);
         assert_eq!(ttl(1, 0), Ok(1_000));
         assert_eq!(ttl(1, 1_000_000), Ok(1_001));

@@ -16,12 +16,12 @@ impl Writer<'_> {
     /// Writes a number, unless it is 0.
     pub(super) fn number(&mut self, tag: u32, value: u64) {
         if value != 0 {
-            self.number_or_zero(tag, value);
+            self.optional_number(tag, value);
         }
     }
 
     /// Writes a number, even if it is 0. Optional fields need this.
-    pub(super) fn number_or_zero(&mut self, tag: u32, value: u64) {
+    pub(super) fn optional_number(&mut self, tag: u32, value: u64) {
         encode_key(tag, WireType::Varint, self.0);
         encode_varint(value, self.0);
     }
@@ -29,12 +29,12 @@ impl Writer<'_> {
     /// Writes a string, unless it is empty.
     pub(super) fn text(&mut self, tag: u32, text: &str) {
         if !text.is_empty() {
-            self.block(tag, text.as_bytes());
+            self.bytes(tag, text.as_bytes());
         }
     }
 
     /// Writes an encoded message, a string or bytes, even if they are empty.
-    pub(super) fn block(&mut self, tag: u32, bytes: &[u8]) {
+    pub(super) fn bytes(&mut self, tag: u32, bytes: &[u8]) {
         encode_key(tag, WireType::LengthDelimited, self.0);
         encode_varint(bytes.len() as u64, self.0);
         self.0.put_slice(bytes);
@@ -46,27 +46,27 @@ impl Writer<'_> {
         self.length_prefixed(write);
     }
 
-    /// Writes a message after its length.
+    /// Writes a length-prefixed message.
     pub(super) fn length_prefixed(&mut self, write: impl FnOnce(&mut Self)) {
         // Most lengths take one byte. If more are needed, they are inserted afterwards.
-        let at = self.0.len();
+        let start = self.0.len();
         self.0.push(0);
         write(self);
-        let length = self.0.len() - at - 1;
+        let length = self.0.len() - start - 1;
         match u8::try_from(length) {
-            Ok(short @ 0..0x80) => self.0[at] = short,
+            Ok(byte @ 0..0x80) => self.0[start] = byte,
             _ => {
                 let mut prefix = Vec::with_capacity(10);
                 encode_varint(length as u64, &mut prefix);
-                self.0.splice(at..=at, prefix);
+                self.0.splice(start..=start, prefix);
             }
         }
     }
 
     pub(super) fn duration(&mut self, tag: u32, duration: Duration) {
         let duration = duration_to_proto(duration);
-        self.message(tag, |written| {
-            written.seconds_and_nanos(duration.seconds, duration.nanos);
+        self.message(tag, |message| {
+            message.seconds_and_nanos(duration.seconds, duration.nanos);
         });
     }
 

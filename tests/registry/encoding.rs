@@ -247,7 +247,7 @@ fn field_problem() -> impl Strategy<Value = FieldProblem> {
         any::<u64>().prop_map(FieldProblem::TooManyTags),
         any::<u64>().prop_map(FieldProblem::TooManyMetadataEntries),
         any::<u64>().prop_map(FieldProblem::RecordTooLarge),
-        any::<u64>().prop_map(FieldProblem::BelowCurrentNumber),
+        any::<u64>().prop_map(FieldProblem::BelowCurrentUsage),
         any::<u64>().prop_map(FieldProblem::AboveFormatMax),
         any::<u64>().prop_map(FieldProblem::BelowFormatInUse),
     ]

@@ -27,8 +27,8 @@ enum Event {
     Send { lease: u64 },
     /// The leader's timer steps the lease clock.
     Step,
-    /// The leader closes an entry with all renewals from its queue, or with a bare stamp.
-    Close { bare: bool },
+    /// The leader closes an entry with all renewals from its queue, or a tick entry.
+    Close { tick: bool },
     /// The first `count` entries in flight are committed and applied.
     Commit { count: usize },
     /// Another node becomes the leader. Only the first `surviving` entries in flight are committed.
@@ -41,7 +41,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         6 => (ms, prop::bool::weighted(0.7)).prop_map(|(ms, acknowledged)| Event::Pass { ms, acknowledged }),
         4 => (1..=LEASES).prop_map(|lease| Event::Send { lease }),
         3 => Just(Event::Step),
-        4 => any::<bool>().prop_map(|bare| Event::Close { bare }),
+        4 => any::<bool>().prop_map(|tick| Event::Close { tick }),
         4 => (1_usize..4).prop_map(|count| Event::Commit { count }),
         1 => (0_usize..4).prop_map(|surviving| Event::Elect { surviving }),
     ]
@@ -79,8 +79,8 @@ impl Clock for MakesUpForLostTime {
     }
 
     fn step(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime {
-        let reach = now.min(last_quorum_ack + LeaseClock::CAP);
-        let credit = reach.saturating_sub(self.last).min(LeaseClock::CAP);
+        let reach = now.min(last_quorum_ack + LeaseClock::MAX_STEP);
+        let credit = reach.saturating_sub(self.last).min(LeaseClock::MAX_STEP);
         self.reading = self.reading.after(credit);
         self.last += credit;
         self.reading
@@ -159,8 +159,8 @@ impl<C: Clock> Model<C> {
             Event::Step => {
                 self.clock.step(self.now, self.ack);
             }
-            Event::Close { bare } => {
-                let sent = if bare {
+            Event::Close { tick } => {
+                let sent = if tick {
                     BTreeMap::new()
                 } else {
                     std::mem::take(&mut self.queue)

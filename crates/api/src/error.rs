@@ -24,14 +24,14 @@ use crate::time::{duration_from_proto, duration_to_proto};
 pub const DOMAIN: &str = "roster";
 /// The maximum length of a message, which is sent in a trailer. Longer messages are truncated.
 const MESSAGE_MAX_BYTES: usize = 1 << 10;
-const OUTCOME: &str = "outcome";
-const LEADER: &str = "leader";
-const REVISION: &str = "revision";
+const OUTCOME_KEY: &str = "outcome";
+const LEADER_KEY: &str = "leader";
+const REVISION_KEY: &str = "revision";
 const TYPE_URL_PREFIX: &str = "type.googleapis.com/google.rpc.";
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $reason:ident = $name:literal, $code:ident, $retry_ms:expr, $is_rejection:literal;)*) => {
-        /// The reason why a call failed. Programs must rely on it, never on the message.
+        /// The reason why a call failed. Clients should match on the reason, not on the message.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
             $($(#[$doc])* $reason,)*
@@ -60,8 +60,8 @@ macro_rules! reasons {
                 ms.map(Duration::from_millis)
             }
 
-            /// Returns whether the state machine rejects writes for this reason. All attempts of a write share that
-            /// outcome.
+            /// Returns whether this reason is a rejection by the state machine. A rejection applies to all attempts of
+            /// a write.
             #[must_use]
             pub fn is_rejection(self) -> bool {
                 match self { $(Self::$reason => $is_rejection,)* }
@@ -74,13 +74,13 @@ macro_rules! reasons {
 reasons! {
     /// No leader is known.
     NoLeader = "NO_LEADER", Unavailable, Some(200), false;
-    /// No quorum of the cluster responds.
+    /// A quorum is not reachable.
     NoQuorum = "NO_QUORUM", Unavailable, Some(500), false;
     /// The leader changed during the call.
     LeaderChanged = "LEADER_CHANGED", Unavailable, Some(100), false;
-    /// The node is shutting down. Other nodes still respond.
+    /// The node is shutting down. Retry on another node.
     ShuttingDown = "SHUTTING_DOWN", Unavailable, Some(100), false;
-    /// The node is starting or catching up, and can't respond yet.
+    /// The node is starting or catching up, and can't serve requests yet.
     NotReady = "NOT_READY", Unavailable, Some(500), false;
     /// The node's state is older than the caller accepts.
     TooStale = "TOO_STALE", Unavailable, Some(500), false;
@@ -92,9 +92,9 @@ reasons! {
     LeaseNotFound = "LEASE_NOT_FOUND", NotFound, None, true;
     /// The member doesn't exist.
     MemberNotFound = "MEMBER_NOT_FOUND", NotFound, None, false;
-    /// The lease exists with another TTL.
+    /// The lease already exists with a different TTL.
     LeaseExists = "LEASE_EXISTS", AlreadyExists, None, true;
-    /// The `mod_revision` of the record isn't the one that the caller expects.
+    /// The `mod_revision` of the record doesn't match the expected revision.
     RevisionMismatch = "REVISION_MISMATCH", Aborted, None, true;
     /// The page token's revision is no longer available. Restart the list from the first page.
     PageExpired = "PAGE_EXPIRED", Aborted, None, false;
@@ -110,11 +110,11 @@ reasons! {
     FormatNotActive = "FORMAT_NOT_ACTIVE", FailedPrecondition, None, false;
     /// The cluster hasn't reached the requested revision.
     RevisionInFuture = "REVISION_IN_FUTURE", OutOfRange, None, false;
-    /// The cluster or the lease has the maximum number of instances.
+    /// The cluster or the lease has reached the maximum number of instances.
     TooManyInstances = "TOO_MANY_INSTANCES", ResourceExhausted, Some(5_000), true;
-    /// The cluster has the maximum number of leases.
+    /// The cluster has reached the maximum number of leases.
     TooManyLeases = "TOO_MANY_LEASES", ResourceExhausted, Some(5_000), true;
-    /// The stream or the node has the maximum number of watches.
+    /// The stream or the node has reached the maximum number of watches.
     TooManyWatches = "TOO_MANY_WATCHES", ResourceExhausted, Some(5_000), false;
     /// The node has too many pending requests.
     Overloaded = "OVERLOADED", ResourceExhausted, Some(500), false;
@@ -164,7 +164,7 @@ impl WriteOutcome {
     }
 }
 
-/// An error of the API with all of its details.
+/// An API error with all of its details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ApiError {
     /// The machine-readable reason.
@@ -179,7 +179,7 @@ pub struct ApiError {
     pub revision: Option<u64>,
     /// Other metadata. `outcome`, `leader` and `revision` have their own fields above.
     pub metadata: BTreeMap<String, String>,
-    /// The path and the problem of each invalid field.
+    /// The path and error description for each invalid field.
     pub violations: Vec<(String, String)>,
     /// The recommended delay before a retry.
     pub retry_after: Option<Duration>,
@@ -209,7 +209,7 @@ impl ApiError {
         }
     }
 
-    /// Converts the error to the status of a call.
+    /// Converts the error to a gRPC status.
     #[must_use]
     pub fn into_status(self) -> tonic::Status {
         let status = self.into_proto();
@@ -217,8 +217,8 @@ impl ApiError {
         tonic::Status::with_details(Code::from_i32(status.code), status.message, bytes)
     }
 
-    /// Reads the error from the status of a call. Returns `None` if the status isn't from Roster, or if this version
-    /// doesn't know its reason.
+    /// Decodes the error from a gRPC status. Returns `None` if the status isn't from Roster, or if its reason is
+    /// unknown.
     #[must_use]
     pub fn from_status(status: &tonic::Status) -> Option<Self> {
         let mut details = pb::Status::decode(status.details()).ok()?;
@@ -230,9 +230,12 @@ impl ApiError {
     #[must_use]
     pub fn into_proto(self) -> pb::Status {
         let mut metadata = self.metadata;
-        metadata.extend(self.outcome.map(|outcome| (OUTCOME.into(), outcome.name().into())));
-        metadata.extend(self.leader.map(|leader| (LEADER.into(), leader)));
-        metadata.extend(self.revision.map(|revision| (REVISION.into(), revision.to_string())));
+        metadata.extend(self.outcome.map(|outcome| (OUTCOME_KEY.into(), outcome.name().into())));
+        metadata.extend(self.leader.map(|leader| (LEADER_KEY.into(), leader)));
+        metadata.extend(
+            self.revision
+                .map(|revision| (REVISION_KEY.into(), revision.to_string())),
+        );
         let mut details = vec![pack(&pb::ErrorInfo {
             reason: self.reason.name().into(),
             domain: DOMAIN.into(),
@@ -265,7 +268,7 @@ impl ApiError {
         }
     }
 
-    /// Reads the error from a `google.rpc.Status`. Returns `None` in the same cases as [`Self::from_status`].
+    /// Decodes the error from a `google.rpc.Status`. Returns `None` in the same cases as [`Self::from_status`].
     #[must_use]
     pub fn from_proto(status: &pb::Status) -> Option<Self> {
         let info: pb::ErrorInfo = unpack(status)?;
@@ -277,9 +280,11 @@ impl ApiError {
         Some(Self {
             reason: Reason::from_name(&info.reason)?,
             message: status.message.clone(),
-            outcome: metadata.remove(OUTCOME).and_then(|name| WriteOutcome::from_name(&name)),
-            leader: metadata.remove(LEADER),
-            revision: metadata.remove(REVISION).and_then(|number| number.parse().ok()),
+            outcome: metadata
+                .remove(OUTCOME_KEY)
+                .and_then(|name| WriteOutcome::from_name(&name)),
+            leader: metadata.remove(LEADER_KEY),
+            revision: metadata.remove(REVISION_KEY).and_then(|number| number.parse().ok()),
             metadata,
             violations: violations
                 .into_iter()
@@ -329,7 +334,7 @@ mod tests {
     use super::*;
 
     /// The expected reasons of each gRPC code.
-    const TABLE: &[(Code, &[&str])] = &[
+    const REASONS_BY_CODE: &[(Code, &[&str])] = &[
         (
             Code::Unavailable,
             &[
@@ -376,7 +381,7 @@ mod tests {
 
     #[test]
     fn each_reason_has_its_grpc_code() {
-        let expected: Vec<_> = TABLE
+        let expected: Vec<_> = REASONS_BY_CODE
             .iter()
             .flat_map(|(code, names)| names.iter().map(|name| (*name, *code)))
             .collect();
@@ -393,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_errors_are_not_parsed() {
+    fn non_roster_errors_are_not_decoded() {
         assert_eq!(
             ApiError::from_status(&tonic::Status::unavailable("tcp connect error")),
             None
@@ -402,8 +407,8 @@ mod tests {
             ApiError::from_status(&tonic::Status::with_details(Code::Aborted, "", vec![0xff; 9].into())),
             None
         );
-        let mut foreign = ApiError::new(Reason::Fenced, "").into_proto();
-        for any in &mut foreign.details {
+        let mut status = ApiError::new(Reason::Fenced, "").into_proto();
+        for any in &mut status.details {
             let info = pb::ErrorInfo {
                 reason: "FENCED".into(),
                 domain: "elsewhere".into(),
@@ -411,12 +416,12 @@ mod tests {
             };
             any.value = info.encode_to_vec();
         }
-        assert_eq!(ApiError::from_proto(&foreign), None);
+        assert_eq!(ApiError::from_proto(&status), None);
     }
 
     #[test]
-    fn long_messages_are_truncated_between_characters() {
-        let detail = ApiError::new(Reason::Fenced, "ä".repeat(10_000));
-        assert_eq!(detail.message.len(), MESSAGE_MAX_BYTES);
+    fn long_messages_are_truncated_at_char_boundary() {
+        let error = ApiError::new(Reason::Fenced, "ä".repeat(10_000));
+        assert_eq!(error.message.len(), MESSAGE_MAX_BYTES);
     }
 }

@@ -8,7 +8,7 @@ pub mod transport;
 
 /// The messages and client stubs of `proto/roster/v1`.
 ///
-/// The generated code is committed, so that users needn't build a Protobuf compiler. `scripts/fix` updates it.
+/// The generated code is committed, so that users don't need a Protobuf compiler. `scripts/fix` updates it.
 #[allow(missing_docs, unreachable_pub, reason = "generated; documented in proto/")]
 #[allow(
     clippy::all,

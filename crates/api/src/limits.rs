@@ -1,13 +1,13 @@
 //! The limits of the API.
 //!
-//! The limits on the state are replicated, and start with the values given here (`registry::Settings`). The limits of a
-//! node are part of its configuration. A module that has internal queues defines their limits itself.
+//! Limits on the registry's state are replicated settings (`registry::Settings`) whose defaults are defined here.
+//! Per-node limits are part of the node's configuration. Limits on internal queues are defined next to those queues.
 
 use std::ops::RangeInclusive;
 
 /// The maximum size of an encoded request or response.
 pub const MESSAGE_MAX_BYTES: usize = 2 << 20;
-/// The maximum size of an encoded record, counting the fields that its owner sets.
+/// The maximum size of an encoded record, counting only the fields set by the client.
 pub const RECORD_MAX_BYTES: usize = 64 << 10;
 /// The maximum length of a namespace, a service name, an instance id or a node name.
 pub const NAME_MAX_BYTES: usize = 253;
@@ -19,7 +19,7 @@ pub const PORTS_MAX: usize = 16;
 pub const PORT_NAME_MAX_BYTES: usize = 64;
 /// The maximum weight of an instance.
 pub const WEIGHT_MAX: u32 = 65_535;
-/// The weight of an instance whose owner sets none.
+/// The default weight of an instance.
 pub const WEIGHT_DEFAULT: u32 = 100;
 /// The maximum length of a region, a zone or a version.
 pub const LABEL_MAX_BYTES: usize = 253;
@@ -37,38 +37,39 @@ pub const METADATA_VALUE_MAX_BYTES: usize = 4 << 10;
 pub const TTL_MIN_MS: u64 = 1_000;
 /// The maximum TTL of a lease.
 pub const TTL_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
-/// The TTL of a lease whose request specifies none.
+/// The default TTL of a lease.
 pub const TTL_DEFAULT_MS: u32 = 15_000;
 /// The maximum number of nodes that bootstrap a cluster.
 pub const INITIAL_MEMBERS_MAX: usize = 9;
-/// The maximum number of instances in a BatchRegister.
+/// The maximum number of instances in a `BatchRegister` request.
 pub const BATCH_MAX: usize = 1_000;
 /// The maximum number of lease ids in a renewal request.
 pub const RENEWAL_IDS_MAX: usize = 10_000;
-/// The default limit on the instances in the cluster (a replicated setting).
+/// The default limit on the number of instances in the cluster (a replicated setting).
 pub const INSTANCES_MAX: u64 = 2_000_000;
-/// The range of `max_instances`.
+/// The valid range of `max_instances`.
 pub const INSTANCES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
-/// The default limit on the leases in the cluster (a replicated setting).
+/// The default limit on the number of leases in the cluster (a replicated setting).
 pub const LEASES_MAX: u64 = 1_000_000;
-/// The range of `max_leases`.
+/// The valid range of `max_leases`.
 pub const LEASES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
-/// The default limit on the instances of one lease (a replicated setting).
+/// The default limit on the number of instances per lease (a replicated setting).
 pub const INSTANCES_PER_LEASE_MAX: u64 = 10_000;
-/// The range of `max_instances_per_lease`. Expiry or revocation removes all instances of a lease in one revision.
+/// The valid range of `max_instances_per_lease`. Expiry or revocation removes all instances of a lease in one revision.
 pub const INSTANCES_PER_LEASE_MAX_RANGE: RangeInclusive<i64> = 1..=100_000;
-/// The default limit on fences kept for removed instances (a replicated setting).
+/// The default limit on the number of fences (a replicated setting). A fence is a tombstone that rejects old
+/// incarnations of a removed instance.
 pub const FENCES_MAX: u64 = 100_000;
-/// The range of `max_fences`. With too few fences, an old process could re-register a removed instance.
+/// The valid range of `max_fences`. With too few fences, an old process could re-register a removed instance.
 pub const FENCES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 /// The maximum length of a client's `request_id`.
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
 /// The default limit on request ids kept for deduplication (a replicated setting).
 pub const REMEMBERED_REQUESTS_MAX: u64 = 250_000;
-/// The range of `max_remembered_requests`. Clients rely on their requests being remembered for 10 s: the minimum is
+/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s. The minimum is
 /// enough for 1,000 writes per second.
 pub const REMEMBERED_REQUESTS_MAX_RANGE: RangeInclusive<i64> = 10_000..=1_000_000;
-/// The number of instances on a page if the caller doesn't choose one.
+/// The default number of instances per page.
 pub const PAGE_DEFAULT: usize = 500;
 /// The maximum number of instances on a page.
 pub const PAGE_MAX: usize = 5_000;
@@ -84,7 +85,7 @@ pub const HISTORY_MAX_BYTES: usize = 64 << 20;
 pub const WATCH_QUEUE_MAX_BYTES: usize = 4 << 20;
 /// The maximum number of service names in a selector.
 pub const SELECTOR_SERVICES_MAX: usize = 1_000;
-/// The maximum number of matches in a selector.
+/// The maximum number of `Match` conditions in a selector.
 pub const SELECTOR_MATCHES_MAX: usize = 32;
-/// The maximum number of values in a match.
+/// The maximum number of values in a `Match` condition.
 pub const MATCH_VALUES_MAX: usize = 256;

@@ -1,8 +1,8 @@
 //! Variants of the most frequent responses that contain records, headers and positions as encoded bytes.
 //!
-//! Each record is encoded only once and then sent to all readers. On the wire, a `bytes`
-//! field is the same as the message that was encoded into it. So receivers can decode each type as the message with the
-//! same name in `roster.v1`. The field numbers must be those of `proto/roster/v1`, which a test checks.
+//! Each record is encoded only once and then sent to all readers. On the wire, a `bytes` field is the same as the
+//! message that was encoded into it. So receivers can decode each type as the message with the same name in
+//! `roster.v1`. A test verifies that the field numbers match `proto/roster/v1`.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::{
@@ -67,7 +67,7 @@ pub struct ListResponse {
     /// The token of the next page.
     #[prost(string, tag = "3")]
     pub next_page_token: String,
-    /// The encoded position that all pages of the list reflect.
+    /// The encoded position (cluster id and revision) at which the list was read. It is the same on every page.
     #[prost(bytes = "bytes", tag = "4")]
     pub position: Bytes,
 }
@@ -143,7 +143,7 @@ pub struct RenewResponse {
     /// The encoded response header.
     #[prost(bytes = "bytes", tag = "1")]
     pub header: Bytes,
-    /// The `seq` of the request.
+    /// The sequence number of the request.
     #[prost(int64, tag = "2")]
     pub seq: i64,
     /// The results, in the order of the request.

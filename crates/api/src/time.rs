@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Converts a duration to protobuf. A duration that overflows the message becomes 10,000 years.
+/// Converts a duration to Protobuf. On overflow, returns the Protobuf maximum of 10,000 years.
 #[must_use]
 pub fn duration_to_proto(duration: Duration) -> prost_types::Duration {
     prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration {
@@ -11,7 +11,7 @@ pub fn duration_to_proto(duration: Duration) -> prost_types::Duration {
     })
 }
 
-/// Reads a duration. Returns `None` if it is negative or malformed.
+/// Converts a duration from Protobuf. Returns `None` if it is negative or malformed.
 #[must_use]
 pub fn duration_from_proto(duration: prost_types::Duration) -> Option<Duration> {
     let seconds = u64::try_from(duration.seconds).ok()?;
@@ -30,7 +30,7 @@ pub fn timestamp_to_proto(unix_ms: u64) -> prost_types::Timestamp {
     }
 }
 
-/// Reads a timestamp as Unix time in milliseconds. Returns `None` if it is before 1970 or malformed.
+/// Converts a Protobuf timestamp to Unix time in milliseconds. Returns `None` if it is before 1970 or malformed.
 #[must_use]
 pub fn timestamp_from_proto(timestamp: prost_types::Timestamp) -> Option<u64> {
     let seconds = u64::try_from(timestamp.seconds).ok()?;
@@ -40,8 +40,8 @@ pub fn timestamp_from_proto(timestamp: prost_types::Timestamp) -> Option<u64> {
     seconds.checked_mul(1_000)?.checked_add(nanos / 1_000_000)
 }
 
-/// Formats a duration. Below a minute, it is exact to the millisecond (`1.5s`); above, it has the two largest units
-/// (`1m30s`, `2h5m`, `3d`).
+/// Formats a duration for display. Durations under a minute have millisecond precision (`1.5s`). Longer durations show
+/// the two largest units (`1m30s`, `2h5m`, `3d`).
 #[must_use]
 pub fn format_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
@@ -52,13 +52,13 @@ pub fn format_duration(duration: Duration) -> String {
             let text = format!("{seconds}.{:03}", duration.subsec_millis());
             format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
         }
-        60..3_600 => two_units(seconds / 60, "m", seconds % 60, "s"),
-        3_600..86_400 => two_units(seconds / 3_600, "h", seconds % 3_600 / 60, "m"),
-        _ => two_units(seconds / 86_400, "d", seconds % 86_400 / 3_600, "h"),
+        60..3_600 => format_two_units(seconds / 60, "m", seconds % 60, "s"),
+        3_600..86_400 => format_two_units(seconds / 3_600, "h", seconds % 3_600 / 60, "m"),
+        _ => format_two_units(seconds / 86_400, "d", seconds % 86_400 / 3_600, "h"),
     }
 }
 
-fn two_units(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
+fn format_two_units(large: u64, large_unit: &str, small: u64, small_unit: &str) -> String {
     if small == 0 {
         format!("{large}{large_unit}")
     } else {
@@ -66,7 +66,7 @@ fn two_units(large: u64, large_unit: &str, small: u64, small_unit: &str) -> Stri
     }
 }
 
-/// Formats a duration as in the API's JSON.
+/// Formats a duration in the Protobuf JSON format, such as `1.5s`.
 #[must_use]
 pub fn duration_to_json(duration: Duration) -> String {
     let text = format!("{}.{:09}", duration.as_secs(), duration.subsec_nanos());

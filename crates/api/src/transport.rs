@@ -1,8 +1,7 @@
-//! Opens the connections of clients and nodes, over TCP by default.
+//! A pluggable transport for client and peer connections. The default is TCP.
 //!
-//! Clients and nodes speak HTTP/2 over any stream of bytes. An application that reaches its cluster through a proxy or
-//! a tunnel, and a test that simulates the network, can open these streams with their own [`Connector`]. This module
-//! doesn't choose addresses and never retries.
+//! Clients and nodes speak HTTP/2 over any byte stream. A custom [`Connector`] can route connections through a proxy, a
+//! tunnel or a simulated network. This module doesn't choose addresses and never retries.
 
 use std::{fmt, future::Future, io};
 
@@ -19,7 +18,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
 type BoxedStream = TokioIo<Box<dyn ByteStream>>;
 
-/// Opens streams to addresses. It is cheap to clone. The default connector opens TCP connections with `TCP_NODELAY`.
+/// Opens connections to nodes. Cheap to clone. The default connector opens TCP connections with `TCP_NODELAY`.
 #[derive(Clone, Default)]
 pub struct Connector(Option<BoxCloneSyncService<Uri, BoxedStream, io::Error>>);
 

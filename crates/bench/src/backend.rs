@@ -14,7 +14,7 @@ use crate::{
     measure::{CallError, Mark},
 };
 
-/// A cluster under test. Its calls set a run up and clean up after it. They aren't measured and may be retried.
+/// A cluster under test. Its methods are used for setup and cleanup, so they aren't measured and may retry.
 pub trait Backend: Clone + Send + Sync + 'static {
     /// A connection to one node.
     type Connection: Connection;
@@ -25,10 +25,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Returns the addresses of the nodes.
     fn endpoints(&self) -> &[Endpoint];
 
-    /// Asks a node for its name and role.
+    /// Fetches a node's name and role.
     fn member(&self, endpoint: &Endpoint) -> impl Future<Output = Result<Member, Failure>> + Send;
 
-    /// Wraps a channel in a connection whose unary calls have this timeout.
+    /// Wraps a channel in a connection whose unary calls use the given timeout.
     fn connection(
         &self,
         channel: Channel,
@@ -44,7 +44,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// Revokes a lease at the end of a run. A backend for disposable clusters may leave it to expire.
     fn revoke(&self, lease_id: i64) -> impl Future<Output = Result<(), Failure>> + Send;
 
-    /// Registers the instances `0..count`, and returns the revision that contains all of them.
+    /// Registers the instances `0..count`, and returns the revision of the last write.
     fn populate(&self, service: &str, count: usize, lease_id: i64)
     -> impl Future<Output = Result<i64, Failure>> + Send;
 }
@@ -60,7 +60,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     /// The changes in a watch message.
     type Changes: Send;
 
-    /// Builds a registration of the sample record, optionally with another version.
+    /// Builds a request that registers the sample instance. `version`, if set, overrides the instance's version.
     fn registration(&self, service: &str, id: String, version: Option<String>, lease: Lease) -> Self::Registration;
 
     /// Registers an instance.
@@ -69,7 +69,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
         registration: Self::Registration,
     ) -> impl Future<Output = Result<Self::Registered, CallError>> + Send;
 
-    /// Returns the lease of a registered instance. This is a separate step because it may decode the record.
+    /// Extracts the lease id from a response. This is separate from `register` because it may decode the record.
     fn lease_id(response: Self::Registered) -> Result<i64, CallError>;
 
     /// Registers several instances in one call.
@@ -89,7 +89,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     /// Renews one lease.
     fn renew(&mut self, lease_id: i64) -> impl Future<Output = Result<Renewed, CallError>> + Send;
 
-    /// Builds a renewal of 1 to [`Backend::IDS_PER_RENEWAL_MAX`] leases.
+    /// Builds a request that renews 1 to [`Backend::IDS_PER_RENEWAL_MAX`] leases.
     fn renewal(seq: i64, lease_ids: impl Iterator<Item = i64>) -> Self::Renewal;
 
     /// Opens a keep-alive stream.
@@ -98,14 +98,15 @@ pub trait Connection: Clone + Send + Sync + 'static {
         requests: mpsc::Receiver<Self::Renewal>,
     ) -> impl Future<Output = Result<Responses<Renewed>, CallError>> + Send;
 
-    /// Opens the watches `1..=count` of an empty service on one stream, and waits until each has started.
+    /// Opens `count` watches on an empty service and waits until all have started. The watches share one stream and
+    /// have the ids `1..=count`.
     fn watch(
         &mut self,
         service: &str,
         count: usize,
     ) -> impl Future<Output = Result<Responses<WatchMessage<Self::Changes>>, CallError>> + Send;
 
-    /// Returns the mark in the version of each changed record, or `None` for a change without one.
+    /// Parses the [`Mark`] in each changed record's `version` field. Yields `None` if a change has no valid mark.
     fn marks(changes: &Self::Changes) -> impl Iterator<Item = Option<Mark>>;
 
     /// Opens a watch for the expiry of a service's instances, and waits until it has started.
@@ -116,18 +117,18 @@ pub trait Connection: Clone + Send + Sync + 'static {
 /// The responses on a stream.
 pub type Responses<T> = BoxStream<'static, Result<T, CallError>>;
 
-/// A node that responds.
+/// A reachable cluster member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The address for clients.
+    /// The node's client address.
     pub endpoint: Endpoint,
-    /// The name in reports.
+    /// The node name shown in reports.
     pub name: String,
     /// Whether the node considers itself the leader.
     pub is_leader: bool,
 }
 
-/// The lease of a registration.
+/// The lease to attach an instance to.
 #[derive(Clone, Copy, Debug)]
 pub enum Lease {
     /// A new lease with this TTL.
@@ -152,7 +153,7 @@ pub struct ListQuery {
 /// The response to a renewal.
 #[derive(Clone, Copy, Debug)]
 pub struct Renewed {
-    /// The `seq` of the request.
+    /// The sequence number of the request.
     pub seq: i64,
     /// The number of renewed leases.
     pub renewed: u64,
@@ -171,7 +172,7 @@ pub struct WatchMessage<T> {
     pub kind: WatchKind,
     /// The changes, or a part of a snapshot.
     pub changes: T,
-    /// Whether the next message continues the same step.
+    /// Whether more messages follow that must be applied atomically with this one.
     pub more: bool,
 }
 
@@ -188,6 +189,6 @@ pub enum WatchKind {
     Canceled(CallError),
 }
 
-/// A watch message with the numbers of the expired instances or, in a snapshot, of the remaining ones. Any other change
-/// is `None`.
+/// A watch message that lists the indexes of expired instances, or of the remaining instances if it is a snapshot. Any
+/// other change is represented as `None`.
 pub type ExpiryMessage = WatchMessage<Vec<Option<usize>>>;

@@ -15,8 +15,8 @@ use crate::{
 
 /// Registers new instances under shared leases, many per call
 ///
-/// Each call registers its instances at one revision. Each client has a lease, and grants a new one when the next batch
-/// doesn't fit into it. The leases are revoked at the end.
+/// Each call registers its instances at one revision. A client requests a new lease when the next batch would exceed
+/// the per-lease instance limit. The leases are revoked at the end.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -33,7 +33,7 @@ pub struct BatchRegisterBench {
 
 impl BatchRegisterBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
-        let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
+        let mut bench = Bench::connect(session, &self.load.common, self.load.connections()).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }
@@ -43,7 +43,7 @@ impl BatchRegisterBench {
         let ClosedLoopResult { tally, run_info, .. } =
             closed_loop(bench, "batch-register", self.load.duration, callers).await?;
         let instances = tally.operations * self.batch as u64;
-        let speed = per_second(instances, run_info.duration);
+        let throughput = per_second(instances, run_info.duration);
         let mut parameters = self.load.parameters();
         parameters.insert("batch".into(), self.batch.into());
         let main = OperationStats {
@@ -53,8 +53,8 @@ impl BatchRegisterBench {
         };
         let mut report = bench.report("batch-register", parameters, run_info, main);
         report.facts.push(Fact::new("instances", instances, ""));
-        let line = format!("{instances} instances, {}/s", rate(speed));
-        report.facts.push(Fact::new("instances_per_second", speed, line));
+        let line = format!("{instances} instances, {}/s", rate(throughput));
+        report.facts.push(Fact::new("instances_per_second", throughput, line));
         Ok(report)
     }
 }

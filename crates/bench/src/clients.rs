@@ -1,19 +1,19 @@
-//! Clients that renew and write at a fixed rate while leases expire or a leader is killed.
+//! Background clients that send renewals and writes at a fixed rate during the expiry and failover workloads.
 //!
-//! After an error, a client continues at the next node, as client libraries do. These clients show how an event affects
-//! callers, not the maximum throughput.
+//! After an error, a client switches to the next node, as client libraries do. These clients measure the impact of a
+//! disruption on callers, not peak throughput.
 
 use std::sync::Arc;
 
 use crate::{
     backend::{Connection, Lease, Renewed},
-    measure::{CallError, Caller, Gaps, Pace, Schedule},
+    measure::{CallError, Caller, GapTracker, Pacer, Schedule},
 };
 
-/// The number of records that a writer changes in turn.
-const RECORDS: u64 = 100;
+/// The number of records that a writer updates round-robin.
+const RECORDS_PER_WRITER: u64 = 100;
 
-/// The connections to the nodes, one of which is in use.
+/// A client's connections to the nodes. The client uses one connection at a time.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConnections<C> {
     connections: Arc<[C]>,
@@ -22,7 +22,6 @@ pub(crate) struct NodeConnections<C> {
 }
 
 impl<C: Clone> NodeConnections<C> {
-    /// Starts with the connection at this index.
     pub(crate) fn starting_at(connections: Arc<[C]>, index: usize) -> Self {
         let current = connections[index % connections.len()].clone();
         Self {
@@ -42,9 +41,9 @@ impl<C: Clone> NodeConnections<C> {
 #[derive(Clone, Debug)]
 pub(crate) struct ClientCore<C> {
     pub(crate) connections: NodeConnections<C>,
-    pub(crate) pace: Pace,
+    pub(crate) pacer: Pacer,
     pub(crate) lease_id: i64,
-    pub(crate) gaps: Arc<Gaps>,
+    pub(crate) gaps: Arc<GapTracker>,
 }
 
 /// A client that renews its lease.
@@ -53,7 +52,7 @@ pub(crate) struct Renewer<C>(pub(crate) ClientCore<C>);
 
 impl<C: Connection> Caller for Renewer<C> {
     async fn prepare(&mut self, schedule: &Schedule) -> Result<(), CallError> {
-        self.0.pace.tick(schedule).await;
+        self.0.pacer.tick(schedule).await;
         Ok(())
     }
 
@@ -77,18 +76,18 @@ impl<C: Connection> Caller for Renewer<C> {
 pub(crate) struct Writer<C> {
     pub(crate) core: ClientCore<C>,
     pub(crate) service: String,
-    pub(crate) number: usize,
+    pub(crate) client_id: usize,
     pub(crate) calls: u64,
 }
 
 impl<C: Connection> Caller for Writer<C> {
     async fn prepare(&mut self, schedule: &Schedule) -> Result<(), CallError> {
-        self.core.pace.tick(schedule).await;
+        self.core.pacer.tick(schedule).await;
         Ok(())
     }
 
     async fn call(&mut self) -> Result<u64, CallError> {
-        let id = format!("{}-{}", self.number, self.calls % RECORDS);
+        let id = format!("{}-{}", self.client_id, self.calls % RECORDS_PER_WRITER);
         self.calls += 1;
         let (connection, lease) = (&mut self.core.connections.current, Lease::Shared(self.core.lease_id));
         let registration = connection.registration(&self.service, id, Some(self.calls.to_string()), lease);

@@ -1,4 +1,4 @@
-//! Runs the clients of a workload in a closed loop: each sends its next call when it has the response to the last one.
+//! Runs a workload in a closed loop: each client waits for a response before it sends the next request.
 
 use tokio::task::JoinSet;
 
@@ -10,17 +10,14 @@ use crate::{
     run::{Bench, RunInfo, TaskResults},
 };
 
-/// The clients after their run, and their merged measurements.
+/// The final state of the clients, and their merged measurements.
 pub(crate) struct ClosedLoopResult<C> {
     pub(crate) callers: Vec<C>,
     pub(crate) tally: Tally,
     pub(crate) run_info: RunInfo,
 }
 
-/// Lets the clients call until the end of the measurement.
-///
-/// # Errors
-/// See [`Bench::run_tasks`].
+/// Runs the clients until the end of the measurement.
 pub(crate) async fn closed_loop<C: Caller>(
     bench: &mut Bench<'_, impl Backend>,
     workload: &str,
@@ -28,7 +25,7 @@ pub(crate) async fn closed_loop<C: Caller>(
     callers: Vec<C>,
 ) -> Result<ClosedLoopResult<C>, Failure> {
     let counters = LiveCounters::for_tasks(callers.len());
-    let schedule = Schedule::begin(duration.warmup(), duration.measured());
+    let schedule = Schedule::begin(duration.warmup(), duration.measurement());
     let mut tasks = JoinSet::new();
     for (caller, counters) in callers.into_iter().zip(&counters) {
         tasks.spawn(run_client(caller, schedule.clone(), counters.clone()));

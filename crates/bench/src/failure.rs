@@ -2,7 +2,7 @@
 
 use crate::measure::CallError;
 
-/// The fatal error of a run.
+/// An error that aborts a run.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// The options are invalid in a way that clap can't detect.
@@ -20,7 +20,7 @@ pub enum Failure {
 }
 
 impl CallError {
-    /// Converts the error into a fatal one: "cannot `action`: …".
+    /// Converts the error into a [`Failure`] whose message starts with `cannot {action}`.
     pub fn failure(self, action: &str) -> Failure {
         Failure::Failed(format!("cannot {action}: {}: {}", self.reason, self.message))
     }

@@ -20,16 +20,15 @@ use crate::{
 
 /// The maximum number of in-flight messages per stream.
 const IN_FLIGHT_MAX: usize = 10_000;
-/// The pause before a failed stream is opened again.
-const REOPEN_AFTER: Duration = Duration::from_millis(100);
+/// The delay before a failed stream is reopened.
+const REOPEN_DELAY: Duration = Duration::from_millis(100);
 /// The interval at which streams are checked for missing responses.
-const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Renews leases over streams
 ///
 /// Grants the leases, spreads them over the streams, and renews them as fast as the cluster confirms the renewals. An
-/// operation is the renewal of one lease. Its latency is that of the message that contained it. The leases are revoked
-/// at the end.
+/// operation is the renewal of one lease. Latency is measured per message. The leases are revoked at the end.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -62,7 +61,7 @@ pub struct KeepaliveBench {
 
 impl KeepaliveBench {
     pub(crate) async fn run<B: Backend>(self, session: Session<'_, B>) -> Result<(), Failure> {
-        self.check()?;
+        self.validate()?;
         if self.ids_per_message > B::IDS_PER_RENEWAL_MAX {
             return usage_error(
                 "--ids-per-message",
@@ -70,12 +69,12 @@ impl KeepaliveBench {
             );
         }
         let connections = self.common.connections_for(self.streams);
-        let mut bench = Bench::begin(session, &self.common, connections).await?;
+        let mut bench = Bench::connect(session, &self.common, connections).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }
 
-    fn check(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<(), Failure> {
         let per_stream = self.leases / self.streams;
         if per_stream == 0 {
             return usage_error(
@@ -98,12 +97,12 @@ impl KeepaliveBench {
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let ids = bench.grant(self.leases, self.ttl).await?;
         let counters = LiveCounters::for_tasks(self.streams);
-        let schedule = Schedule::begin(self.duration.warmup(), self.duration.measured());
+        let schedule = Schedule::begin(self.duration.warmup(), self.duration.measurement());
         let mut tasks = JoinSet::new();
-        for (number, counters) in counters.iter().enumerate() {
+        for (index, counters) in counters.iter().enumerate() {
             let stream = StreamTask {
-                connection: bench.target.connection(number),
-                ids: LeaseRotation::new(ids.iter().copied().skip(number).step_by(self.streams).collect()),
+                connection: bench.target.connection(index),
+                ids: LeaseRotation::new(ids.iter().copied().skip(index).step_by(self.streams).collect()),
                 ids_per_message: self.ids_per_message,
                 in_flight: self.in_flight,
                 response_timeout: bench.timeout,
@@ -122,7 +121,7 @@ impl KeepaliveBench {
         parameters.insert("ids_per_message".into(), self.ids_per_message.into());
         parameters.insert("in_flight".into(), self.in_flight.into());
         parameters.insert("ttl".into(), duration_to_json(self.ttl).into());
-        self.duration.describe(&mut parameters);
+        self.duration.add_parameters(&mut parameters);
         let throughput = per_second(messages, run_info.duration);
         let main = OperationStats {
             name: "renew",
@@ -137,7 +136,7 @@ impl KeepaliveBench {
     }
 }
 
-/// The leases of a stream, which are renewed in turn.
+/// The leases of a stream, which are renewed round-robin.
 #[derive(Debug)]
 struct LeaseRotation {
     ids: Vec<i64>,
@@ -149,7 +148,7 @@ impl LeaseRotation {
         Self { ids, next: 0 }
     }
 
-    /// Returns the next `count` leases. There must be at least as many.
+    /// Returns the next `count` leases. `count` must not exceed the number of leases.
     fn take(&mut self, count: usize) -> impl Iterator<Item = i64> {
         let len = self.ids.len();
         let start = self.next;
@@ -158,7 +157,7 @@ impl LeaseRotation {
     }
 }
 
-/// The task of one stream.
+/// A task that renews leases over one stream.
 struct StreamTask<C> {
     connection: C,
     ids: LeaseRotation,
@@ -177,7 +176,6 @@ struct OpenStream<C: Connection> {
     responses: Responses<Renewed>,
     sent_at: Vec<Instant>,
     pending: usize,
-    /// The time of the latest response.
     last_response_at: Instant,
 }
 
@@ -189,16 +187,16 @@ impl<C: Connection> StreamTask<C> {
                 if self.schedule.is_measured(Instant::now()) {
                     self.tally.record_error(error);
                 }
-                self.schedule.wait_until(Instant::now() + REOPEN_AFTER).await;
+                self.schedule.wait_until(Instant::now() + REOPEN_DELAY).await;
             }
         }
         self.tally
     }
 
-    /// Opens a stream and renews leases on it until the schedule ends or the stream fails.
+    /// Opens a stream and renews leases on it until the run stops or the stream fails.
     async fn renew(&mut self) -> Result<(), CallError> {
         let mut stream = self.open().await?;
-        let mut timeout_check = tokio::time::interval(SILENCE_CHECK_INTERVAL);
+        let mut timeout_check = tokio::time::interval(TIMEOUT_CHECK_INTERVAL);
         while stream.pending > 0 {
             let response = tokio::select! {
                 biased;
@@ -239,7 +237,7 @@ impl<C: Connection> StreamTask<C> {
         })
     }
 
-    /// Sends a message. The queue has room for `in_flight` messages, so it is never full.
+    /// Sends a message. The channel's capacity is `in_flight`, so it is never full.
     fn send(&mut self, requests: &mpsc::Sender<C::Renewal>, slot: usize) -> Result<(), CallError> {
         let seq = i64::try_from(slot).unwrap_or(i64::MAX);
         let request = C::renewal(seq, self.ids.take(self.ids_per_message));
@@ -255,16 +253,16 @@ impl<C: Connection> StreamTask<C> {
         let Some((slot, sent_at)) = slot.and_then(|slot| Some((slot, *stream.sent_at.get(slot)?))) else {
             return Err(CallError::new(
                 "FOREIGN",
-                format!("received a response to message {}, which was not sent", response.seq),
+                format!("received a response with unknown sequence number {}", response.seq),
             ));
         };
-        let renewed = response.renewed;
-        self.counters.record(renewed);
+        let renewed_count = response.renewed;
+        self.counters.record(renewed_count);
         if self.schedule.is_measured(sent_at) {
-            self.tally.record(renewed, now - sent_at);
+            self.tally.record(renewed_count, now - sent_at);
             if response.not_found + response.unconfirmed > 0 {
                 let errors = &mut self.tally.errors;
-                let not_found = CallError::new("LEASE_NOT_FOUND", "a lease does not exist");
+                let not_found = CallError::new("LEASE_NOT_FOUND", "lease not found");
                 errors.add_many(not_found, response.not_found);
                 let unconfirmed = CallError::new("UNCONFIRMED", "a renewal was not committed in time");
                 errors.add_many(unconfirmed, response.unconfirmed);
@@ -297,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_are_renewed_in_turn() {
+    fn leases_are_renewed_round_robin() {
         let mut rotation = LeaseRotation::new(vec![1, 2, 3]);
         assert_eq!(rotation.take(2).collect::<Vec<_>>(), [1, 2]);
         assert_eq!(rotation.take(2).collect::<Vec<_>>(), [3, 1]);
@@ -306,12 +304,12 @@ mod tests {
 
     #[test]
     fn too_few_leases_are_rejected() {
-        assert!(args_with(16, 16, 1).check().is_ok());
+        assert!(args_with(16, 16, 1).validate().is_ok());
         for (args, option) in [
             (args_with(15, 16, 1), "--streams"),
             (args_with(160, 16, 11), "--ids-per-message"),
         ] {
-            let failure = args.check().unwrap_err();
+            let failure = args.validate().unwrap_err();
             assert!(matches!(failure, Failure::Usage(_)));
             assert!(failure.to_string().starts_with(option), "{}", failure.to_string());
         }

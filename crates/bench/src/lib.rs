@@ -4,14 +4,14 @@
 //! implements them for etcd.
 //!
 //! All clients run in this process. They call the API through its generated stubs, without the client library's
-//! retries, so each response and each error of a node is counted. An operation is measured if it was sent after the
-//! warm-up. Each task keeps its own statistics, and the results are merged at the end.
+//! retries, so every response and error is counted. An operation is measured if it was sent after the warm-up. Each
+//! task keeps its own statistics, and the results are merged at the end.
 //!
-//! The services of a run have unique names. At the end, the run revokes its leases, which removes its instances. Only
+//! Each run uses unique service names. At the end, the run revokes its leases, which removes its instances. Only
 //! `register` and `memory --keep` leave their instances to expire.
 //!
-//! `run` sets a run up, supervises its tasks and cleans up. `measure` contains everything that doesn't depend on
-//! Roster's API, such as the schedule, the histograms and the report. Each workload has a module of its own.
+//! The `run` module handles setup, task supervision and cleanup. The `measure` module contains everything that doesn't
+//! depend on Roster's API, such as the schedule, the histograms and the report. Each workload has its own module.
 
 pub mod backend;
 mod batch_register;
@@ -50,7 +50,7 @@ pub use self::{
     target::transport_endpoint,
 };
 
-/// The workloads.
+/// A benchmark workload.
 #[derive(Subcommand, Debug)]
 #[allow(
     missing_docs,
@@ -73,7 +73,7 @@ impl Workload {
     /// Runs the workload, prints its report and cleans up.
     ///
     /// # Errors
-    /// The setup fails, no operation succeeds, or the cluster violates a guarantee.
+    /// Returns an error if setup fails, no operation succeeds, or the cluster violates a guarantee.
     pub async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         match self {
             Self::Register(args) => args.run(session).await,

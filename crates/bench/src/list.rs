@@ -12,20 +12,19 @@ use crate::{
     run::Bench,
 };
 
-/// The consistency of the lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Consistency {
     /// Includes every acknowledged write; needs a quorum
     Linearizable,
-    /// Shows the state of the called node; works without a quorum
+    /// Reads the node's local state; works without a quorum
     Stale,
 }
 
 /// Lists the instances of a service
 ///
-/// Registers the instances first, under a lease that is revoked at the end. A list that lacks some of them counts as an
-/// error (INCOMPLETE). The clients count the records without decoding them, so that the result depends on the nodes and
-/// not on this process.
+/// Registers the instances first, under a lease that is revoked at the end. A response with missing instances counts as
+/// an error (INCOMPLETE). The clients count the records without decoding them, so that the result depends on the nodes
+/// and not on this process.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -36,7 +35,7 @@ pub struct ListBench {
     /// Number of instances, all on one page
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| parse_in_range(text, 1, PAGE_MAX))]
     instances: usize,
-    /// Consistency of the lists
+    /// Read consistency
     #[arg(long, value_enum, value_name = "MODE", default_value = "linearizable")]
     consistency: Consistency,
     #[command(flatten)]
@@ -45,7 +44,7 @@ pub struct ListBench {
 
 impl ListBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
-        let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
+        let mut bench = Bench::connect(session, &self.load.common, self.load.connections()).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }
@@ -59,8 +58,8 @@ impl ListBench {
         };
         self.populate(bench, query.clone()).await?;
         let callers = (0..self.load.clients)
-            .map(|number| ListClient {
-                connection: bench.target.connection(number),
+            .map(|index| ListClient {
+                connection: bench.target.connection(index),
                 query: query.clone(),
             })
             .collect();
@@ -77,21 +76,21 @@ impl ListBench {
         Ok(bench.report("list", parameters, run_info, main))
     }
 
-    /// Registers the instances, and waits until each called node has them. Until then, a stale list may
+    /// Registers the instances, and waits until every target node has applied the writes. Until then, a stale list may
     /// legitimately be incomplete.
     async fn populate(&self, bench: &mut Bench<'_, impl Backend>, mut query: ListQuery) -> Result<(), Failure> {
         let lease_id = bench.grant(1, self.load.duration.lease_ttl()).await?.remove(0);
         let (backend, target) = (bench.backend(), bench.target.clone());
         let work = backend.populate(&query.service, self.instances, lease_id);
-        query.min_revision = bench.set_up("registering instances", work).await?;
+        query.min_revision = bench.run_phase("registering instances", work).await?;
         let work = async move {
-            for number in 0..target.connections() {
-                let result = target.connection(number).list(&query).await;
+            for index in 0..target.connection_count() {
+                let result = target.connection(index).list(&query).await;
                 result.map_err(|error| error.failure("list"))?;
             }
             Ok(())
         };
-        bench.set_up("waiting for the nodes", work).await
+        bench.run_phase("waiting for the nodes", work).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! `roster bench memory`: measures how much memory instances take on the servers.
+//! `roster bench memory`: measures how much memory the servers use per instance.
 
 use std::time::Duration;
 
@@ -20,23 +20,22 @@ use crate::{
 };
 
 /// The number of consecutive errors after which a client gives up.
-const FAILURES_MAX: u32 = 100;
+const CONSECUTIVE_ERRORS_MAX: u32 = 100;
 /// The number of services over which the instances are spread.
-const SERVICES: usize = 100;
+const SERVICE_COUNT: usize = 100;
 
-/// The kind of lease that holds the instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Hold {
+enum LeaseKind {
     /// Each instance has its own lease
     Own,
-    /// Each lease holds up to 10,000 instances
+    /// Up to 10,000 instances share a lease
     Shared,
 }
 
 /// Registers instances and measures the growth of the servers' resident memory
 ///
-/// Needs --server-pids. Restart the servers before each run: memory that they have freed earlier is reused and doesn't
-/// count as growth. With --keep, the instances remain, so that you can measure a restart with them.
+/// Requires --server-pids. Restart the servers before each run: previously freed memory is reused and doesn't count as
+/// growth. With --keep, the instances stay registered, for example to measure restart time.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -46,16 +45,16 @@ pub struct MemoryBench {
     /// Number of instances
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = parse_instances)]
     instances: usize,
-    /// Kind of lease that holds the instances
+    /// Kind of lease to attach the instances to
     #[arg(long, value_enum, value_name = "KIND", default_value = "own")]
-    hold: Hold,
+    hold: LeaseKind,
     /// Number of clients that register the instances
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_tasks)]
     clients: usize,
     /// TTL of the instances
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Pause before the servers' memory is measured again
+    /// Time to wait before the final memory measurement
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = parse_delay)]
     settle: Duration,
     /// Leave the instances in the cluster until they expire
@@ -71,23 +70,20 @@ fn parse_instances(text: &str) -> Result<usize, String> {
 
 impl MemoryBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
-        self.check()?;
+        self.validate()?;
         let connections = self.common.connections_for(self.clients);
-        let mut bench = Bench::begin(session, &self.common, connections).await?;
+        let mut bench = Bench::connect(session, &self.common, connections).await?;
         let result = self.measure(&mut bench).await;
         if self.keep {
-            // The run no longer owns its leases, so it doesn't revoke them.
+            // Forget the leases so that cleanup doesn't revoke them.
             bench.owned_leases.take();
         }
         bench.finish(result).await
     }
 
-    fn check(&self) -> Result<(), Failure> {
+    fn validate(&self) -> Result<(), Failure> {
         if self.common.server_pids.is_empty() {
-            return usage_error(
-                "--server-pids",
-                "required, because the memory of these processes is measured",
-            );
+            return usage_error("--server-pids", "required to measure server memory");
         }
         if self.clients > self.instances {
             return usage_error(
@@ -102,18 +98,18 @@ impl MemoryBench {
         let schedule = Schedule::open_ended();
         let counters = LiveCounters::for_tasks(self.clients);
         let mut tasks = JoinSet::new();
-        for (number, counters) in counters.iter().enumerate() {
-            let client = FillClient {
-                connection: bench.target.connection(number),
+        for (client_id, counters) in counters.iter().enumerate() {
+            let client = PopulateClient {
+                connection: bench.target.connection(client_id),
                 lease: SharedLease::new(self.ttl, bench.owned_leases.clone()),
                 hold: self.hold,
-                services: (0..SERVICES).map(|service| bench.service(service)).collect(),
-                number,
-                // The first clients register the remainder.
-                count: self.instances / self.clients + usize::from(number < self.instances % self.clients),
+                services: (0..SERVICE_COUNT).map(|service| bench.service(service)).collect(),
+                client_id,
+                // Distribute the remainder over the first clients.
+                count: self.instances / self.clients + usize::from(client_id < self.instances % self.clients),
                 registrations: 0,
-                failures: 0,
-                own_leases: Vec::new(),
+                consecutive_errors: 0,
+                instance_lease_ids: Vec::new(),
                 ttl: self.ttl,
             };
             tasks.spawn(run_client(client, schedule.clone(), counters.clone()));
@@ -123,24 +119,24 @@ impl MemoryBench {
         let mut registrations = 0_u64;
         for client_result in tasks {
             registrations += client_result.caller.registrations as u64;
-            for lease_id in client_result.caller.own_leases {
+            for lease_id in client_result.caller.instance_lease_ids {
                 bench.owned_leases.add(lease_id);
             }
             tally.merge(client_result.measured);
         }
-        if let ServerUsage::Known(begin, _) = run_info.server {
+        if let ServerUsage::Known(start, _) = run_info.server {
             let pause = async {
                 tokio::time::sleep(self.settle).await;
                 Ok(())
             };
-            bench.set_up("waiting for the servers to settle", pause).await?;
-            run_info.server = bench.processes.usage_since(Some(Ok(begin)));
+            bench.run_phase("waiting for the servers to settle", pause).await?;
+            run_info.server = bench.processes.usage_since(Some(Ok(start)));
         }
         let mut parameters = Map::new();
         parameters.insert("instances".into(), self.instances.into());
         let hold = match self.hold {
-            Hold::Own => "own",
-            Hold::Shared => "shared",
+            LeaseKind::Own => "own",
+            LeaseKind::Shared => "shared",
         };
         parameters.insert("hold".into(), hold.into());
         parameters.insert("clients".into(), self.clients.into());
@@ -153,7 +149,7 @@ impl MemoryBench {
             duration: run_info.duration,
         };
         let mut report = bench.report("memory", parameters, run_info, main);
-        report.facts.push(growth(&report.server, registrations));
+        report.facts.push(memory_growth(&report.server, registrations));
         if registrations < self.instances as u64 && !report.interrupted {
             let expected = self.instances;
             report.violation = Some(format!("registered only {registrations} of {expected} instances"));
@@ -166,11 +162,11 @@ impl MemoryBench {
 }
 
 /// Returns the growth of each server's memory per instance.
-fn growth(server: &ServerUsage, instances: u64) -> Fact {
-    let ServerUsage::Known(begin, end) = server else {
+fn memory_growth(server: &ServerUsage, instances: u64) -> Fact {
+    let ServerUsage::Known(start, end) = server else {
         return Fact::new("resident_bytes_per_instance", serde_json::Value::Null, "");
     };
-    let per_server = growth_per_instance(begin, end, instances);
+    let per_server = growth_per_instance(start, end, instances);
     let text: Vec<String> = per_server.iter().map(|bytes| format!("{bytes:.0} B")).collect();
     let line = format!(
         "resident memory per instance ({instances} instances), by server: {}",
@@ -179,63 +175,62 @@ fn growth(server: &ServerUsage, instances: u64) -> Fact {
     Fact::new("resident_bytes_per_instance", per_server, line)
 }
 
-fn growth_per_instance(begin: &Usage, end: &Usage, instances: u64) -> Vec<f64> {
-    let sizes = begin.resident_bytes.iter().zip(&end.resident_bytes);
+fn growth_per_instance(start: &Usage, end: &Usage, instances: u64) -> Vec<f64> {
+    let sizes = start.resident_bytes.iter().zip(&end.resident_bytes);
     sizes
-        .map(|(&begin, &end)| (signed(end) - signed(begin)) as f64 / instances.max(1) as f64)
+        .map(|(&start, &end)| (signed(end) - signed(start)) as f64 / instances.max(1) as f64)
         .collect()
 }
 
 /// A client that registers its share of the instances.
-struct FillClient<C> {
+struct PopulateClient<C> {
     connection: C,
     lease: SharedLease,
-    hold: Hold,
+    hold: LeaseKind,
     services: Vec<String>,
-    number: usize,
+    client_id: usize,
     /// The number of instances to register.
     count: usize,
     registrations: usize,
-    /// The number of consecutive errors.
-    failures: u32,
-    own_leases: Vec<i64>,
+    consecutive_errors: u32,
+    instance_lease_ids: Vec<i64>,
     ttl: Duration,
 }
 
-impl<C: Connection> Caller for FillClient<C> {
+impl<C: Connection> Caller for PopulateClient<C> {
     fn is_done(&self) -> bool {
-        self.registrations >= self.count || self.failures >= FAILURES_MAX
+        self.registrations >= self.count || self.consecutive_errors >= CONSECUTIVE_ERRORS_MAX
     }
 
     async fn prepare(&mut self, _: &Schedule) -> Result<(), CallError> {
         match self.hold {
-            Hold::Own => {}
-            Hold::Shared => {
-                self.failures += 1;
+            LeaseKind::Own => {}
+            LeaseKind::Shared => {
+                self.consecutive_errors += 1;
                 self.lease.ensure_capacity(&mut self.connection, 1).await?;
-                self.failures -= 1;
+                self.consecutive_errors -= 1;
             }
         }
         Ok(())
     }
 
-    /// Registers the next instance. A failed call is repeated with the same instance, so that exactly `count` are
-    /// registered.
+    /// Registers the next instance. A failed call is retried with the same instance, so that exactly `count` instances
+    /// are registered.
     async fn call(&mut self) -> Result<u64, CallError> {
-        let service = &self.services[(self.number + self.registrations) % self.services.len()];
-        let id = format!("{}-{}", self.number, self.registrations);
+        let service = &self.services[(self.client_id + self.registrations) % self.services.len()];
+        let id = format!("{}-{}", self.client_id, self.registrations);
         let lease = match self.hold {
-            Hold::Own => Lease::Own(self.ttl),
-            Hold::Shared => Lease::Shared(self.lease.lease_id()),
+            LeaseKind::Own => Lease::Own(self.ttl),
+            LeaseKind::Shared => Lease::Shared(self.lease.lease_id()),
         };
         let registration = self.connection.registration(service, id, None, lease);
-        self.failures += 1;
+        self.consecutive_errors += 1;
         let response = self.connection.register(registration).await?;
-        self.failures = 0;
+        self.consecutive_errors = 0;
         self.registrations += 1;
         match self.hold {
-            Hold::Own => self.own_leases.push(C::lease_id(response)?),
-            Hold::Shared => self.lease.use_capacity(1),
+            LeaseKind::Own => self.instance_lease_ids.push(C::lease_id(response)?),
+            LeaseKind::Shared => self.lease.use_capacity(1),
         }
         Ok(1)
     }
@@ -248,7 +243,7 @@ mod tests {
     fn args_with(instances: usize, server_pids: &[u32]) -> MemoryBench {
         MemoryBench {
             instances,
-            hold: Hold::Own,
+            hold: LeaseKind::Own,
             clients: 64,
             ttl: Duration::from_secs(60),
             settle: Duration::ZERO,
@@ -261,13 +256,13 @@ mod tests {
     }
 
     #[test]
-    fn missing_pids_and_idle_clients_are_rejected() {
-        assert!(args_with(64, &[1]).check().is_ok());
+    fn missing_pids_or_too_many_clients_are_rejected() {
+        assert!(args_with(64, &[1]).validate().is_ok());
         for (args, option) in [
             (args_with(64, &[]), "--server-pids"),
             (args_with(63, &[1]), "--clients"),
         ] {
-            let failure = args.check().unwrap_err();
+            let failure = args.validate().unwrap_err();
             assert!(failure.to_string().starts_with(option), "{}", failure.to_string());
         }
     }
@@ -279,9 +274,9 @@ mod tests {
             resident_bytes: sizes.into(),
         };
         let server = ServerUsage::Known(usage([1_000, 9_000]), usage([6_000, 8_000]));
-        let fact = growth(&server, 10);
+        let fact = memory_growth(&server, 10);
         assert_eq!(fact.value, serde_json::json!([500.0, -100.0]));
         assert!(fact.line.ends_with("500 B, -100 B"), "{}", fact.line);
-        assert!(growth(&ServerUsage::NotRequested, 10).value.is_null());
+        assert!(memory_growth(&ServerUsage::NotRequested, 10).value.is_null());
     }
 }

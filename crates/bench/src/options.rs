@@ -14,46 +14,44 @@ const TASKS_MAX: usize = 100_000;
 const CONNECTIONS_MAX: usize = 10_000;
 /// The maximum duration of a measurement, in seconds. Leases that aren't renewed must outlive the run, and their TTL is
 /// at most 24 h.
-const SECONDS_MAX: u64 = 12 * 60 * 60;
+const MEASUREMENT_MAX_SECONDS: u64 = 12 * 60 * 60;
 /// The maximum duration of the warm-up, in seconds.
-const WARMUP_MAX: u64 = 60 * 60;
+const WARMUP_MAX_SECONDS: u64 = 60 * 60;
 /// The number of clients that share a connection if `--connections` isn't given.
 const CLIENTS_PER_CONNECTION: usize = 16;
-/// The time that leases live beyond the end of the measurement, so that none expires during it.
+/// Extra TTL that keeps leases from expiring before the run finishes.
 const TTL_MARGIN: Duration = Duration::from_secs(60);
 
-/// The maximum duration of a wait or a call.
+/// The upper bound for delays and call timeouts.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
-/// The maximum TTL.
 pub(crate) const TTL_MAX: Duration = Duration::from_millis(TTL_MAX_MS);
 
-/// The nodes that a run calls.
+/// The nodes to send requests to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum NodeSelection {
     /// The leader
     Leader,
-    /// The followers, in turn
+    /// The followers, round-robin
     Follower,
-    /// All nodes, in turn
+    /// All nodes, round-robin
     #[default]
     All,
 }
 
-/// The options of all workloads.
+/// Options common to all workloads.
 #[derive(Args, Clone, Debug, Default)]
-#[command(next_help_heading = "Options of all workloads")]
+#[command(next_help_heading = "Common workload options")]
 pub(crate) struct CommonArgs {
-    /// Nodes to call, out of those in --endpoints
+    /// Nodes in --endpoints to send requests to
     #[arg(long, value_enum, value_name = "NODES", default_value_t)]
     pub(crate) to: NodeSelection,
-    /// Number of connections, spread over the called nodes [default: one for 16 clients, but at least one for each
-    /// node]
+    /// Number of connections, spread over the target nodes [default: one per 16 clients, at least one per node]
     #[arg(long, value_name = "N", value_parser = |text: &str| parse_in_range(text, 1, CONNECTIONS_MAX))]
     pub(crate) connections: Option<usize>,
     /// Process ids of the servers, if they run on this machine, to measure their CPU time and memory
     #[arg(long, value_name = "PID,…", value_delimiter = ',')]
     pub(crate) server_pids: Vec<u32>,
-    /// Print the progress even if standard error is not a terminal
+    /// Print progress even if standard error is not a terminal
     #[arg(long)]
     pub(crate) progress: bool,
 }
@@ -72,12 +70,12 @@ impl CommonArgs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Connections {
     Exactly(usize),
-    /// This many, or one for each node if that is more.
+    /// At least this many, and at least one per node.
     AtLeast(usize),
 }
 
 impl Connections {
-    /// Returns the number of connections to open if `nodes` are called.
+    /// Returns the number of connections to open for the given number of target nodes.
     pub(crate) fn count(self, nodes: usize) -> usize {
         match self {
             Self::Exactly(count) => count,
@@ -90,10 +88,12 @@ impl Connections {
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct DurationArgs {
     /// Duration of the measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=SECONDS_MAX))]
+    #[arg(long, value_name = "S", default_value_t = 10)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=MEASUREMENT_MAX_SECONDS))]
     pub(crate) seconds: u64,
     /// Duration of the warm-up before the measurement, in seconds
-    #[arg(long, value_name = "S", default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=WARMUP_MAX))]
+    #[arg(long, value_name = "S", default_value_t = 2)]
+    #[arg(value_parser = clap::value_parser!(u64).range(0..=WARMUP_MAX_SECONDS))]
     pub(crate) warmup: u64,
 }
 
@@ -102,26 +102,26 @@ impl DurationArgs {
         Duration::from_secs(self.warmup)
     }
 
-    pub(crate) fn measured(self) -> Duration {
+    pub(crate) fn measurement(self) -> Duration {
         Duration::from_secs(self.seconds)
     }
 
     /// Returns the TTL of leases that must outlive the run without being renewed.
     pub(crate) fn lease_ttl(self) -> Duration {
-        self.warmup() + self.measured() + TTL_MARGIN
+        self.warmup() + self.measurement() + TTL_MARGIN
     }
 
     /// Adds the durations to the parameters of a report.
-    pub(crate) fn describe(self, parameters: &mut Map<String, Value>) {
+    pub(crate) fn add_parameters(self, parameters: &mut Map<String, Value>) {
         parameters.insert("seconds".into(), self.seconds.into());
         parameters.insert("warmup_seconds".into(), self.warmup.into());
     }
 }
 
-/// The options of workloads whose clients each make one call at a time.
+/// Options for closed-loop workloads, where each client has one request in flight.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LoadArgs {
-    /// Number of clients, each with one call at a time
+    /// Number of clients, each with one request in flight
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = parse_tasks)]
     pub(crate) clients: usize,
     #[command(flatten)]
@@ -136,16 +136,14 @@ impl LoadArgs {
         self.common.connections_for(self.clients)
     }
 
-    /// Returns the parameters for the report.
     pub(crate) fn parameters(&self) -> Map<String, Value> {
         let mut parameters = Map::new();
         parameters.insert("clients".into(), self.clients.into());
-        self.duration.describe(&mut parameters);
+        self.duration.add_parameters(&mut parameters);
         parameters
     }
 }
 
-/// Parses a number of tasks.
 pub(crate) fn parse_tasks(text: &str) -> Result<usize, String> {
     parse_in_range(text, 1, TASKS_MAX)
 }
@@ -156,7 +154,6 @@ pub(crate) fn parse_in_range(text: &str, min: usize, max: usize) -> Result<usize
     number.ok_or_else(|| format!("invalid number {text:?}: expected {min} to {max}"))
 }
 
-/// Parses a number of leases.
 pub(crate) fn parse_leases(text: &str) -> Result<usize, String> {
     parse_in_range(text, 1, usize::try_from(LEASES_MAX).unwrap_or(usize::MAX))
 }
@@ -168,8 +165,8 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Parses a TTL: 1 s to 24 h, in whole milliseconds.
 pub(crate) fn parse_ttl(text: &str) -> Result<Duration, String> {
     let duration = parse_duration(text)?;
-    let allowed = Duration::from_millis(TTL_MIN_MS)..=TTL_MAX;
-    if allowed.contains(&duration) && duration.subsec_nanos().is_multiple_of(1_000_000) {
+    let valid_range = Duration::from_millis(TTL_MIN_MS)..=TTL_MAX;
+    if valid_range.contains(&duration) && duration.subsec_nanos().is_multiple_of(1_000_000) {
         Ok(duration)
     } else {
         Err(format!(
@@ -187,8 +184,8 @@ pub(crate) fn parse_delay(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns a usage error that names the option.
-pub(crate) fn usage_error<T>(option: &str, problem: impl AsRef<str>) -> Result<T, Failure> {
-    Err(Failure::Usage(format!("{option}: {}", problem.as_ref())))
+pub(crate) fn usage_error<T>(option: &str, message: impl AsRef<str>) -> Result<T, Failure> {
+    Err(Failure::Usage(format!("{option}: {}", message.as_ref())))
 }
 
 #[cfg(test)]
@@ -200,8 +197,8 @@ mod tests {
         assert_eq!(parse_in_range("1", 1, 10), Ok(1));
         assert_eq!(parse_in_range("10", 1, 10), Ok(10));
         for text in ["0", "11", "-1", "1.5", "", "many"] {
-            let problem = parse_in_range(text, 1, 10).expect_err("out of bounds");
-            assert!(problem.contains("expected 1 to 10"), "{problem}");
+            let message = parse_in_range(text, 1, 10).expect_err("out of bounds");
+            assert!(message.contains("expected 1 to 10"), "{message}");
         }
     }
 
@@ -216,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn wait_is_limited_to_one_hour() {
+    fn delay_is_limited_to_one_hour() {
         assert_eq!(parse_delay("0s"), Ok(Duration::ZERO));
         assert_eq!(parse_delay("1h"), Ok(WAIT_MAX));
         assert!(parse_delay("61m").is_err() && parse_delay("1000000years").is_err() && parse_delay("soon").is_err());
@@ -235,8 +232,8 @@ mod tests {
     #[test]
     fn leases_outlive_the_longest_run() {
         let duration = DurationArgs {
-            seconds: SECONDS_MAX,
-            warmup: WARMUP_MAX,
+            seconds: MEASUREMENT_MAX_SECONDS,
+            warmup: WARMUP_MAX_SECONDS,
         };
         assert!(duration.lease_ttl() <= TTL_MAX);
     }

@@ -16,7 +16,7 @@ use crate::{
 
 /// Registers new instances, each with its own lease
 ///
-/// This is what services do when they start. The instances aren't renewed. Unless --ttl is given, they expire a minute
+/// Simulates services that register at startup. The leases aren't renewed. Unless --ttl is given, they expire a minute
 /// after the end of the measurement.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -37,19 +37,19 @@ pub struct RegisterBench {
 
 impl RegisterBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
-        let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
+        let mut bench = Bench::connect(session, &self.load.common, self.load.connections()).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }
 
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let ttl = self.ttl.unwrap_or_else(|| self.load.duration.lease_ttl());
-        let services: Arc<[String]> = (0..self.services).map(|number| bench.service(number)).collect();
+        let services: Arc<[String]> = (0..self.services).map(|index| bench.service(index)).collect();
         let callers = (0..self.load.clients)
-            .map(|number| RegisterClient {
-                connection: bench.target.connection(number),
+            .map(|client_id| RegisterClient {
+                connection: bench.target.connection(client_id),
                 services: services.clone(),
-                number,
+                client_id,
                 calls: 0,
                 registrations: 0,
                 ttl,
@@ -74,10 +74,10 @@ impl RegisterBench {
 struct RegisterClient<C> {
     connection: C,
     services: Arc<[String]>,
-    number: usize,
+    client_id: usize,
     /// The number of calls, including failed ones.
     calls: usize,
-    /// The number of registered instances, including those of the warm-up.
+    /// The number of registered instances, including the warm-up.
     registrations: u64,
     ttl: Duration,
 }
@@ -85,8 +85,8 @@ struct RegisterClient<C> {
 impl<C: Connection> Caller for RegisterClient<C> {
     async fn call(&mut self) -> Result<u64, CallError> {
         // Clients start with different services.
-        let service = &self.services[(self.number + self.calls) % self.services.len()];
-        let id = format!("{}-{}", self.number, self.calls);
+        let service = &self.services[(self.client_id + self.calls) % self.services.len()];
+        let id = format!("{}-{}", self.client_id, self.calls);
         self.calls += 1;
         let registration = self.connection.registration(service, id, None, Lease::Own(self.ttl));
         self.connection.register(registration).await?;

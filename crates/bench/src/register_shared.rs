@@ -14,8 +14,8 @@ use crate::{
 
 /// Registers new instances under shared leases
 ///
-/// This is what an agent does for all services of a host. Each client has a lease, and grants a new one when it holds
-/// 10,000 instances, the maximum. The leases are revoked at the end.
+/// Simulates agents that each register all services on a host. A client requests a new lease when its current lease
+/// reaches the limit of 10,000 instances. The leases are revoked at the end.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -28,7 +28,7 @@ pub struct RegisterSharedBench {
 
 impl RegisterSharedBench {
     pub(crate) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
-        let mut bench = Bench::begin(session, &self.load.common, self.load.connections()).await?;
+        let mut bench = Bench::connect(session, &self.load.common, self.load.connections()).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }

@@ -1,4 +1,4 @@
-//! A run of a workload: its connections, the leases that it owns, and the supervision of its tasks.
+//! Setup, task supervision and cleanup for a benchmark run.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -25,7 +25,7 @@ const CONCURRENT_CALLS: usize = 256;
 /// The interval at which the progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The leases that a run has granted, to be revoked when it ends.
+/// The leases that a run has granted, to be revoked during cleanup.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnedLeases(Arc<Mutex<Vec<i64>>>);
 
@@ -39,7 +39,7 @@ impl OwnedLeases {
     }
 }
 
-/// A run of a workload.
+/// The state of a benchmark run.
 pub(crate) struct Bench<'a, B: Backend> {
     pub(crate) session: Session<'a, B>,
     pub(crate) target: Target<B::Connection>,
@@ -47,8 +47,8 @@ pub(crate) struct Bench<'a, B: Backend> {
     pub(crate) processes: Processes,
     /// The timeout of a call.
     pub(crate) timeout: Duration,
-    name: String,
-    progress: bool,
+    service_prefix: String,
+    force_progress: bool,
 }
 
 /// The results of all tasks, with the duration of the run and the resources that the servers used.
@@ -68,17 +68,14 @@ pub(crate) struct RunInfo {
 }
 
 impl<'a, B: Backend> Bench<'a, B> {
-    /// Checks the server processes and connects to the cluster.
-    ///
-    /// # Errors
-    /// A process doesn't exist, or the cluster can't be reached.
-    pub(crate) async fn begin(
+    /// Validates `--server-pids` and connects to the cluster.
+    pub(crate) async fn connect(
         mut session: Session<'a, B>,
         common: &CommonArgs,
         connections: Connections,
     ) -> Result<Self, Failure> {
         let processes = Processes::new(&common.server_pids);
-        let processes = processes.map_err(|problem| Failure::Usage(format!("--server-pids: {problem}")))?;
+        let processes = processes.map_err(|error| Failure::Usage(format!("--server-pids: {error}")))?;
         let timeout = session.timeout.unwrap_or(CALL_TIMEOUT).min(WAIT_MAX);
         let target = Target::connect(&mut session, common.to, connections, timeout).await?;
         Ok(Self {
@@ -86,33 +83,32 @@ impl<'a, B: Backend> Bench<'a, B> {
             owned_leases: OwnedLeases::default(),
             processes,
             timeout,
-            // A random name separates concurrent runs, and the remains of runs that were killed.
-            name: format!("bench-{:08x}", rand::random::<u32>()),
-            progress: common.progress,
+            // A random prefix avoids collisions with concurrent runs and with instances left behind by killed runs.
+            service_prefix: format!("bench-{:08x}", rand::random::<u32>()),
+            force_progress: common.progress,
             session,
         })
     }
 
-    /// Returns the name of one of the run's services. No other run uses it.
-    pub(crate) fn service(&self, number: usize) -> String {
-        format!("{}-{number}", self.name)
+    /// Returns a service name that is unique to this run.
+    pub(crate) fn service(&self, index: usize) -> String {
+        format!("{}-{index}", self.service_prefix)
     }
 
-    /// Returns the cluster, for calls that aren't measured.
+    /// Returns the backend, for calls that aren't measured.
     pub(crate) fn backend(&self) -> B {
         self.session.backend.clone()
     }
 
-    /// Does work that must be complete before the measurement starts, and stops if the run is interrupted.
-    ///
-    /// # Errors
-    /// The run is interrupted, or the work fails.
-    pub(crate) async fn set_up<T>(
+    /// Runs a setup or cleanup phase and shows `action` as the progress line. Fails if the run is interrupted.
+    pub(crate) async fn run_phase<T>(
         &mut self,
         action: &str,
         work: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        self.session.console.progress(&format!("{action} …"), self.progress);
+        self.session
+            .console
+            .progress(&format!("{action} …"), self.force_progress);
         let result = tokio::select! {
             result = work => result,
             Some(()) = self.session.interrupts.next() => Err(Failure::Failed(format!("interrupted while {action}"))),
@@ -121,10 +117,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         result
     }
 
-    /// Grants leases, which are revoked when the run ends.
-    ///
-    /// # Errors
-    /// A lease can't be granted, or the run is interrupted.
+    /// Grants leases, which are revoked during cleanup.
     pub(crate) async fn grant(&mut self, count: usize, ttl: Duration) -> Result<Vec<i64>, Failure> {
         let (backend, owned_leases) = (self.backend(), self.owned_leases.clone());
         let grants = stream::iter(0..count)
@@ -132,13 +125,11 @@ impl<'a, B: Backend> Bench<'a, B> {
             .buffer_unordered(CONCURRENT_CALLS)
             .inspect_ok(|&lease_id| owned_leases.add(lease_id))
             .try_collect();
-        self.set_up(&format!("granting leases ({count})"), grants).await
+        self.run_phase(&format!("granting leases ({count})"), grants).await
     }
 
-    /// Waits until all tasks finish, and prints the progress. An interrupt stops the tasks early.
-    ///
-    /// # Errors
-    /// The run is interrupted a second time, or a task panics.
+    /// Waits for all tasks to finish while printing progress. The first interrupt stops the tasks gracefully, and a
+    /// second interrupt aborts the run.
     pub(crate) async fn run_tasks<T: 'static>(
         &mut self,
         workload: &str,
@@ -150,7 +141,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         let mut results = Vec::with_capacity(tasks.len());
         let mut interrupted = false;
         let mut last_progress = (Instant::now(), 0);
-        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+        let mut ticker = tokio::time::interval_at(tokio::time::Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         while !tasks.is_empty() {
             tokio::select! {
                 Some(task) = tasks.join_next() => {
@@ -161,18 +152,18 @@ impl<'a, B: Backend> Bench<'a, B> {
                 }
                 Some(()) = self.session.interrupts.next() => {
                     if std::mem::replace(&mut interrupted, true) {
-                        let advice = "instances with their own leases remain until they expire";
-                        return Err(Failure::Failed(format!("interrupted again while stopping {workload}; {advice}")));
+                        let hint = "some instances may remain until their leases expire";
+                        return Err(Failure::Failed(format!("interrupted again while stopping {workload}; {hint}")));
                     }
                     schedule.stop();
                 }
-                _ = ticks.tick() => {
-                    let (done, failed) = LiveCounters::totals(counters);
-                    let previous = std::mem::replace(&mut last_progress, (Instant::now(), done));
-                    let throughput = done.saturating_sub(previous.1) as f64 / previous.0.elapsed().as_secs_f64();
+                _ = ticker.tick() => {
+                    let (operations, errors) = LiveCounters::totals(counters);
+                    let previous = std::mem::replace(&mut last_progress, (Instant::now(), operations));
+                    let throughput = operations.saturating_sub(previous.1) as f64 / previous.0.elapsed().as_secs_f64();
                     let (progress, throughput) = (schedule.progress(), rate(throughput));
-                    let line = format!("{workload}: {progress}: {done} done, {throughput}/s, {failed} failed");
-                    self.session.console.progress(&line, self.progress);
+                    let line = format!("{workload}: {progress}: {operations} done, {throughput}/s, {errors} failed");
+                    self.session.console.progress(&line, self.force_progress);
                 }
             }
         }
@@ -196,7 +187,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         run_info: RunInfo,
         main: OperationStats,
     ) -> Report {
-        self.target.describe(&mut parameters);
+        self.target.add_parameters(&mut parameters);
         parameters.insert("server_pids".into(), self.processes.ids().into());
         Report {
             workload,
@@ -210,10 +201,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         }
     }
 
-    /// Prints the report, and revokes the run's leases.
-    ///
-    /// # Errors
-    /// The run failed, or the report shows a failure.
+    /// Prints the report and revokes the run's leases. Fails if the run failed or the report shows a failure.
     pub(crate) async fn finish(mut self, result: Result<Report, Failure>) -> Result<(), Failure> {
         let result = result.and_then(|report| {
             self.session.console.report(&report);
@@ -223,7 +211,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         result
     }
 
-    /// Revokes the run's leases, which removes the instances under them.
+    /// Revokes the run's leases, which removes the instances attached to them.
     async fn clean_up(&mut self) {
         let leases = self.owned_leases.take();
         let (backend, count) = (self.backend(), leases.len());
@@ -231,7 +219,7 @@ impl<'a, B: Backend> Bench<'a, B> {
             return;
         }
         let mut revoked_count = 0_usize;
-        let mut problem = None;
+        let mut last_error = None;
         let work = async {
             let mut results = stream::iter(leases)
                 .map(|lease_id| backend.revoke(lease_id))
@@ -239,16 +227,16 @@ impl<'a, B: Backend> Bench<'a, B> {
             while let Some(result) = results.next().await {
                 match result {
                     Ok(()) => revoked_count += 1,
-                    Err(error) => problem = Some(error.to_string()),
+                    Err(error) => last_error = Some(error.to_string()),
                 }
             }
             Ok(())
         };
-        let result = self.set_up(&format!("revoking leases ({count})"), work).await;
-        if let Some(problem) = result.err().map(|failure| failure.to_string()).or(problem) {
+        let result = self.run_phase(&format!("revoking leases ({count})"), work).await;
+        if let Some(error) = result.err().map(|failure| failure.to_string()).or(last_error) {
             let remaining = count - revoked_count;
             self.session.console.note(&format!(
-                "cannot revoke {remaining} leases, which will expire instead: {problem}"
+                "cannot revoke {remaining} leases, which will expire instead: {error}"
             ));
         }
     }
@@ -257,7 +245,7 @@ impl<'a, B: Backend> Bench<'a, B> {
 /// Reports the instances that remain after the run until their leases expire.
 pub(crate) fn remaining_instances(count: u64, ttl: Duration) -> Fact {
     let line = format!(
-        "{count} instances remain and expire within {} of their registration",
+        "{count} instances remain and will expire within {} of their registration",
         format_duration(ttl)
     );
     Fact::new("let_go", count, line)

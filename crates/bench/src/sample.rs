@@ -1,8 +1,8 @@
-//! The record that benchmarks register. It is about as long as real ones.
+//! The sample instance that benchmarks register. Its size is typical of real instances.
 
 use roster_api::v1;
 
-/// Returns an instance with this key and some of the fields that real instances have.
+/// Returns an instance with the given key and typical field values.
 #[must_use]
 pub fn sample(key: v1::InstanceKey) -> v1::Instance {
     v1::Instance {

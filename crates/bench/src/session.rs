@@ -1,4 +1,4 @@
-//! The environment that a program provides for a run.
+//! The dependencies that the calling program passes to a workload.
 
 use std::time::Duration;
 
@@ -6,29 +6,29 @@ use futures_util::stream::BoxStream;
 
 use crate::measure::Report;
 
-/// The cluster, the output and the signals of a run.
+/// The context in which a workload runs.
 pub struct Session<'a, B> {
     /// The cluster under test.
     pub backend: B,
-    /// The timeout of a call, unless it is the default.
+    /// The call timeout, or `None` for the default.
     pub timeout: Option<Duration>,
     /// The destination of all output.
     pub console: &'a mut dyn Console,
-    /// The requests to stop, such as Ctrl-C.
+    /// A stream of interrupt signals, such as Ctrl-C.
     pub interrupts: BoxStream<'static, ()>,
 }
 
-/// The output of a run.
+/// Displays warnings, progress and the final report.
 pub trait Console: Send {
     /// Prints a warning.
     fn note(&mut self, text: &str);
 
-    /// Shows the progress. `force` is the value of `--progress`.
+    /// Shows a progress line. `force` shows it even if standard error is not a terminal.
     fn progress(&mut self, text: &str, force: bool);
 
-    /// Removes the progress from the terminal.
+    /// Clears the progress line.
     fn end_progress(&mut self) {}
 
-    /// Prints the report. This precedes the cleanup, which can be slow.
+    /// Prints the report. Called before cleanup, which can be slow.
     fn report(&mut self, report: &Report);
 }

@@ -1,4 +1,4 @@
-//! Clients that register instances under shared leases. Each has a lease, and grants a new one when it is full.
+//! Clients that register instances under shared leases. A client requests a new lease when its current lease is full.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) struct SharedLease {
     ttl: Duration,
     owned_leases: OwnedLeases,
     lease_id: i64,
-    /// The number of instances that the lease can still take, or 0 if there is no lease yet.
+    /// The number of instances that can still be attached to the lease, or 0 if there is no lease yet.
     capacity: u64,
 }
 
@@ -32,12 +32,11 @@ impl SharedLease {
         }
     }
 
-    /// Returns the lease for the next instances.
     pub(crate) fn lease_id(&self) -> i64 {
         self.lease_id
     }
 
-    /// Grants a new lease if the current one can't take `count` more instances.
+    /// Grants a new lease if the current one has no capacity for `count` more instances.
     pub(crate) async fn ensure_capacity(
         &mut self,
         connection: &mut impl Connection,
@@ -51,12 +50,12 @@ impl SharedLease {
         Ok(())
     }
 
-    /// Records that `count` instances were sent with the lease.
+    /// Deducts `count` instances from the lease's remaining capacity.
     pub(crate) fn use_capacity(&mut self, count: u64) {
         self.capacity = self.capacity.saturating_sub(count);
     }
 
-    /// Abandons the lease after an error, because the lease may be the cause. The next instances get a new one.
+    /// Abandons the lease after an error, because the lease may be the cause. The next call uses a new lease.
     pub(crate) fn abandon(&mut self) {
         self.capacity = 0;
     }
@@ -66,14 +65,14 @@ impl SharedLease {
 pub(crate) fn clients<B: Backend>(
     bench: &Bench<'_, B>,
     load: &LoadArgs,
-    batch: Option<u64>,
+    batch_size: Option<u64>,
 ) -> Vec<SharedLeaseClient<B::Connection>> {
     (0..load.clients)
-        .map(|number| SharedLeaseClient {
-            connection: bench.target.connection(number),
+        .map(|client_id| SharedLeaseClient {
+            connection: bench.target.connection(client_id),
             lease: SharedLease::new(load.duration.lease_ttl(), bench.owned_leases.clone()),
-            service: bench.service(number),
-            batch,
+            service: bench.service(client_id),
+            batch_size,
             next_id: 1,
         })
         .collect()
@@ -85,23 +84,23 @@ pub(crate) struct SharedLeaseClient<C> {
     lease: SharedLease,
     service: String,
     /// The number of instances per call, if the client sends batches.
-    batch: Option<u64>,
+    batch_size: Option<u64>,
     next_id: u64,
 }
 
 impl<C: Connection> Caller for SharedLeaseClient<C> {
     async fn prepare(&mut self, _: &Schedule) -> Result<(), CallError> {
         self.lease
-            .ensure_capacity(&mut self.connection, self.batch.unwrap_or(1))
+            .ensure_capacity(&mut self.connection, self.batch_size.unwrap_or(1))
             .await
     }
 
     async fn call(&mut self) -> Result<u64, CallError> {
-        let (id, count, lease_id) = (self.next_id, self.batch.unwrap_or(1), self.lease.lease_id());
+        let (id, count, lease_id) = (self.next_id, self.batch_size.unwrap_or(1), self.lease.lease_id());
         self.next_id += count;
         self.lease.use_capacity(count);
         let connection = &mut self.connection;
-        let result = if self.batch.is_some() {
+        let result = if self.batch_size.is_some() {
             connection.register_batch(&self.service, id..id + count, lease_id).await
         } else {
             let registration = connection.registration(&self.service, id.to_string(), None, Lease::Shared(lease_id));

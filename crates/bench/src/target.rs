@@ -1,11 +1,11 @@
-//! The nodes that a run calls, and its connections to them.
+//! Selects the target nodes of a run and connects to them.
 
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use roster_client::Endpoint;
 use serde_json::{Map, Value, json};
-use tonic::transport::{Channel, Endpoint as Uri};
+use tonic::transport::{Channel, Endpoint as TransportEndpoint};
 
 use crate::{
     Failure, Session,
@@ -16,22 +16,18 @@ use crate::{
 /// The timeout of status requests and of connection attempts.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The connections to the nodes that a run calls.
+/// The target nodes of a run and the connections to them.
 #[derive(Clone, Debug)]
 pub(crate) struct Target<C> {
-    /// The nodes that are called.
     members: Vec<Member>,
     connections: Vec<C>,
 }
 
 impl<C: Connection> Target<C> {
     /// Selects the nodes and connects to them.
-    ///
-    /// # Errors
-    /// No node matches `to`, or a connection fails.
     pub(crate) async fn connect(
         session: &mut Session<'_, impl Backend<Connection = C>>,
-        to: NodeSelection,
+        selection: NodeSelection,
         connections: Connections,
         timeout: Duration,
     ) -> Result<Self, Failure> {
@@ -39,9 +35,9 @@ impl<C: Connection> Target<C> {
         for (endpoint, error) in unreachable {
             session
                 .console
-                .note(&format!("ignoring {endpoint}, which does not respond: {error}"));
+                .note(&format!("skipping unreachable node {endpoint}: {error}"));
         }
-        let members = select(reachable, to)?;
+        let members = select_members(reachable, selection)?;
         let count = connections.count(members.len());
         let channels = try_join_all((0..count).map(|index| channel(&members[index % members.len()].endpoint))).await?;
         let connections = channels
@@ -51,18 +47,17 @@ impl<C: Connection> Target<C> {
         Ok(Self { members, connections })
     }
 
-    /// Returns the connection of a task. The tasks use the connections in turn.
+    /// Returns the connection for a task. Connections are assigned round-robin.
     pub(crate) fn connection(&self, task: usize) -> C {
         self.connections[task % self.connections.len()].clone()
     }
 
-    /// Returns the number of connections.
-    pub(crate) fn connections(&self) -> usize {
+    pub(crate) fn connection_count(&self) -> usize {
         self.connections.len()
     }
 
     /// Adds the nodes and the number of connections to the parameters of a report.
-    pub(crate) fn describe(&self, parameters: &mut Map<String, Value>) {
+    pub(crate) fn add_parameters(&self, parameters: &mut Map<String, Value>) {
         let nodes = self.members.iter().map(|member| {
             json!({
                 "name": member.name,
@@ -71,14 +66,11 @@ impl<C: Connection> Target<C> {
             })
         });
         parameters.insert("nodes".into(), nodes.collect());
-        parameters.insert("connections".into(), self.connections().into());
+        parameters.insert("connections".into(), self.connection_count().into());
     }
 }
 
-/// Returns the nodes that respond, and the errors of those that don't.
-///
-/// # Errors
-/// No node responds.
+/// Returns the reachable members, and an error for each unreachable endpoint. Fails if no node is reachable.
 pub(crate) async fn members(backend: &impl Backend) -> Result<(Vec<Member>, Vec<(Endpoint, Failure)>), Failure> {
     let endpoints = backend.endpoints();
     let results = join_all(endpoints.iter().map(|endpoint| backend.member(endpoint))).await;
@@ -97,18 +89,17 @@ pub(crate) async fn members(backend: &impl Backend) -> Result<(Vec<Member>, Vec<
     Ok((reachable, unreachable))
 }
 
-/// Returns the nodes that match `to`.
-fn select(reachable: Vec<Member>, to: NodeSelection) -> Result<Vec<Member>, Failure> {
-    let selection: Vec<Member> = reachable
+fn select_members(reachable: Vec<Member>, selection: NodeSelection) -> Result<Vec<Member>, Failure> {
+    let members: Vec<Member> = reachable
         .into_iter()
-        .filter(|member| match to {
+        .filter(|member| match selection {
             NodeSelection::Leader => member.is_leader,
             NodeSelection::Follower => !member.is_leader,
             NodeSelection::All => true,
         })
         .collect();
-    match (selection.is_empty(), to) {
-        (false, _) => Ok(selection),
+    match (members.is_empty(), selection) {
+        (false, _) => Ok(members),
         (true, NodeSelection::Leader) => Err(Failure::Unavailable(
             "--to leader: none of the nodes in --endpoints is the leader".into(),
         )),
@@ -133,8 +124,8 @@ async fn channel(endpoint: &Endpoint) -> Result<Channel, Failure> {
         .map_err(to_failure)
 }
 
-/// Returns a node's address with the client library's transport settings, so that servers see realistic pings.
-pub fn transport_endpoint(endpoint: &Endpoint) -> Result<Uri, tonic::transport::Error> {
+/// Builds a tonic endpoint with the client library's transport settings, so that servers see realistic HTTP/2 pings.
+pub fn transport_endpoint(endpoint: &Endpoint) -> Result<TransportEndpoint, tonic::transport::Error> {
     endpoint.transport(STATUS_TIMEOUT)
 }
 
@@ -152,9 +143,9 @@ mod tests {
             .into()
     }
 
-    fn names(to: NodeSelection) -> Vec<String> {
-        let selection = select(three_members(), to).expect("some nodes match");
-        selection.into_iter().map(|member| member.name).collect()
+    fn names(selection: NodeSelection) -> Vec<String> {
+        let members = select_members(three_members(), selection).expect("some nodes match");
+        members.into_iter().map(|member| member.name).collect()
     }
 
     #[test]
@@ -165,14 +156,15 @@ mod tests {
     }
 
     #[test]
-    fn error_without_matching_node_names_option() {
+    fn selection_fails_if_no_node_matches() {
         let followers = three_members().into_iter().filter(|member| !member.is_leader).collect();
-        let failure = select(followers, NodeSelection::Leader).expect_err("no leader");
+        let failure = select_members(followers, NodeSelection::Leader).expect_err("no leader");
         assert!(matches!(failure, Failure::Unavailable(_)));
         assert!(failure.to_string().contains("--to leader"));
         let leader = three_members().into_iter().filter(|member| member.is_leader).collect();
         assert!(
-            select(leader, NodeSelection::Follower).is_err_and(|failure| failure.to_string().contains("--to follower"))
+            select_members(leader, NodeSelection::Follower)
+                .is_err_and(|failure| failure.to_string().contains("--to follower"))
         );
     }
 }

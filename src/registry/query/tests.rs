@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::*;
 use crate::{
     model::{Hold, Match, MatchField, MatchOp, Status},
-    registry::fixture::{RegistryHarness, deregister, key, own, shared, spec},
+    registry::fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec},
 };
 
 const NAMES: [&str; 9] = [
@@ -20,7 +20,7 @@ const NAMES: [&str; 9] = [
     "c/web/3",
 ];
 
-fn filled() -> RegistryHarness {
+fn populated_harness() -> RegistryHarness {
     let mut harness = RegistryHarness::default();
     for name in NAMES {
         harness.register(spec(name), Hold::Permanent).unwrap();
@@ -45,39 +45,39 @@ fn prefix(text: &str) -> Scope {
     Scope::Prefix(text.into())
 }
 
-fn found(harness: &RegistryHarness, selector: &Selector, after: Option<&str>) -> Vec<String> {
+fn selected_keys(harness: &RegistryHarness, selector: &Selector, after: Option<&str>) -> Vec<String> {
     let after = after.map(key);
-    let found = harness.registry.state().select(selector, after.as_ref());
-    found.map(|instance| instance.key().to_string()).collect()
+    let instances = harness.registry.state().select(selector, after.as_ref());
+    instances.map(|instance| instance.key().to_string()).collect()
 }
 
 #[test]
 fn selected_instances_are_in_key_order() {
-    let harness = filled();
-    let of = |namespace, scope| found(&harness, &selector(namespace, scope), None);
+    let harness = populated_harness();
+    let select = |namespace, scope| selected_keys(&harness, &selector(namespace, scope), None);
     assert_eq!(
-        of(Some("a"), services(&["web", "api", "no"])),
+        select(Some("a"), services(&["web", "api", "no"])),
         ["a/api/1", "a/web/1", "a/web/2"]
     );
-    assert_eq!(of(Some("a"), prefix("api-")), ["a/api-v2/1"]);
-    assert_eq!(of(Some("a"), prefix("api")).len(), 4);
-    assert_eq!(of(Some("b"), Scope::All), ["b/api/1", "b/web/1"]);
-    assert_eq!(of(Some("d"), Scope::All), [""; 0]);
-    assert_eq!(of(None, Scope::All), {
+    assert_eq!(select(Some("a"), prefix("api-")), ["a/api-v2/1"]);
+    assert_eq!(select(Some("a"), prefix("api")).len(), 4);
+    assert_eq!(select(Some("b"), Scope::All), ["b/api/1", "b/web/1"]);
+    assert_eq!(select(Some("d"), Scope::All), [""; 0]);
+    assert_eq!(select(None, Scope::All), {
         let mut all = NAMES.map(key);
         all.sort();
         all.map(|key| key.to_string())
     });
     assert_eq!(
-        of(None, services(&["web"])),
+        select(None, services(&["web"])),
         ["a/web/1", "a/web/2", "b/web/1", "c/web/3"]
     );
-    assert_eq!(of(None, prefix("ap")).len(), 5);
+    assert_eq!(select(None, prefix("ap")).len(), 5);
 }
 
 #[test]
 fn page_continues_after_any_key() {
-    let harness = filled();
+    let harness = populated_harness();
     let selectors = [
         selector(Some("a"), Scope::All),
         selector(Some("a"), services(&["api", "web"])),
@@ -85,16 +85,16 @@ fn page_continues_after_any_key() {
         selector(None, Scope::All),
         selector(None, services(&["web", "api.v3"])),
     ];
-    let edges = NAMES
+    let cursors = NAMES
         .into_iter()
         .chain(["a/0/0", "a/web/15", "b/b/b", "zz/z/z", "A/A/A"]);
-    for after in edges {
+    for after in cursors {
         for selector in &selectors {
-            let all = found(&harness, selector, None);
-            let rest: Vec<String> = all.into_iter().filter(|found| key(found) > key(after)).collect();
+            let all = selected_keys(&harness, selector, None);
+            let expected: Vec<String> = all.into_iter().filter(|name| key(name) > key(after)).collect();
             assert_eq!(
-                found(&harness, selector, Some(after)),
-                rest,
+                selected_keys(&harness, selector, Some(after)),
+                expected,
                 "{selector:?} after {after}"
             );
         }
@@ -103,7 +103,7 @@ fn page_continues_after_any_key() {
 
 #[test]
 fn serving_and_matches_exclude_other_instances() {
-    let mut harness = filled();
+    let mut harness = populated_harness();
     let mut down = spec("a/web/1");
     down.status = Status::Down;
     harness.register(down, Hold::Permanent).unwrap();
@@ -112,27 +112,27 @@ fn serving_and_matches_exclude_other_instances() {
     harness.register(tagged, Hold::Permanent).unwrap();
     let mut web = selector(Some("a"), services(&["web"]));
     web.serving = true;
-    assert_eq!(found(&harness, &web, None), ["a/web/2"]);
+    assert_eq!(selected_keys(&harness, &web, None), ["a/web/2"]);
     web.serving = false;
     web.matches = vec![Match {
         field: MatchField::Tag,
         op: MatchOp::NotIn(BTreeSet::from(["blue".into()])),
     }];
-    assert_eq!(found(&harness, &web, None), ["a/web/1"]);
+    assert_eq!(selected_keys(&harness, &web, None), ["a/web/1"]);
 }
 
 #[test]
 fn services_and_namespaces_are_counted_and_paged() {
-    let mut harness = filled();
+    let mut harness = populated_harness();
     let mut draining = spec("a/web/1");
     draining.status = Status::Draining;
     harness.register(draining, Hold::Permanent).unwrap();
     let state = harness.registry.state();
     let a = Namespace::parse("a").unwrap();
-    let of_a: Vec<_> = state.services(Some(&a), None).collect();
-    let names: Vec<&str> = of_a.iter().map(|summary| summary.service.as_str()).collect();
+    let summaries: Vec<_> = state.services(Some(&a), None).collect();
+    let names: Vec<&str> = summaries.iter().map(|summary| summary.service.as_str()).collect();
     assert_eq!(names, ["api", "api-v2", "api.v3", "apis", "web"]);
-    let web = &of_a[4];
+    let web = &summaries[4];
     assert_eq!((web.up, web.draining, web.mod_revision), (1, 1, Revision(10)));
     let after = (a.clone(), ServiceName::parse("apis").unwrap());
     assert_eq!(state.services(Some(&a), Some(&after)).count(), 1);
@@ -154,28 +154,28 @@ fn services_and_namespaces_are_counted_and_paged() {
 
 #[test]
 fn service_revision_follows_removal_of_newest_instance() {
-    let mut harness = filled();
-    let newest = |harness: &RegistryHarness| {
+    let mut harness = populated_harness();
+    let max_mod_revision = |harness: &RegistryHarness| {
         let a = Namespace::parse("a").unwrap();
         let web = harness.registry.state().services(Some(&a), None).last().unwrap();
         (web.service.to_string(), web.mod_revision.0)
     };
-    assert_eq!(newest(&harness), ("web".into(), 6));
+    assert_eq!(max_mod_revision(&harness), ("web".into(), 6));
     harness
         .run(crate::registry::Command::Deregister(deregister("a/web/2", 0)))
         .unwrap();
-    assert_eq!(newest(&harness), ("web".into(), 5));
+    assert_eq!(max_mod_revision(&harness), ("web".into(), 5));
     harness.register(spec("a/web/4"), Hold::Permanent).unwrap();
-    assert_eq!(newest(&harness), ("web".into(), 11));
+    assert_eq!(max_mod_revision(&harness), ("web".into(), 11));
 }
 
 #[test]
 fn leases_are_listed_with_their_instances() {
     let mut harness = RegistryHarness::default();
     let lease = harness.grant(9);
-    harness.register(spec("api/b"), shared(lease)).unwrap();
-    harness.register(spec("api/a"), shared(lease)).unwrap();
-    harness.register(spec("api/c"), own(3)).unwrap();
+    harness.register(spec("api/b"), shared_lease(lease)).unwrap();
+    harness.register(spec("api/a"), shared_lease(lease)).unwrap();
+    harness.register(spec("api/c"), own_lease(3)).unwrap();
     harness.advance_to(1_000);
     let state = harness.registry.state();
     let leases: Vec<_> = state
@@ -184,27 +184,27 @@ fn leases_are_listed_with_their_instances() {
         .collect();
     assert_eq!(leases, [(1, false, 2, 8), (2, true, 1, 2)]);
     assert_eq!(state.leases(Some(lease)).count(), 1);
-    let held = |id, after: Option<&str>| {
+    let attached_keys = |id, after: Option<&str>| {
         let after = after.map(key);
-        let held = state.lease_instances(LeaseId(id), after.as_ref());
-        held.map(ToString::to_string).collect::<Vec<_>>()
+        let attached_keys = state.lease_instances(LeaseId(id), after.as_ref());
+        attached_keys.map(ToString::to_string).collect::<Vec<_>>()
     };
-    assert_eq!(held(1, None), ["default/api/a", "default/api/b"]);
-    assert_eq!(held(1, Some("api/a")), ["default/api/b"]);
-    assert_eq!(held(2, None), ["default/api/c"]);
-    assert_eq!(held(2, Some("api/c")), [""; 0]);
-    assert_eq!(held(3, None), [""; 0]);
+    assert_eq!(attached_keys(1, None), ["default/api/a", "default/api/b"]);
+    assert_eq!(attached_keys(1, Some("api/a")), ["default/api/b"]);
+    assert_eq!(attached_keys(2, None), ["default/api/c"]);
+    assert_eq!(attached_keys(2, Some("api/c")), [""; 0]);
+    assert_eq!(attached_keys(3, None), [""; 0]);
 }
 
 #[test]
-fn difference_of_versions_has_each_key_once() {
-    let mut harness = filled();
+fn state_diff_has_each_key_once() {
+    let mut harness = populated_harness();
     let older = harness.registry.state().clone();
     let mut changed = spec("a/api/1");
     changed.weight = 3;
     harness.register(changed, Hold::Permanent).unwrap();
-    harness.register(spec("d/new/1"), own(1)).unwrap();
-    harness.register(spec("d/brief/1"), own(1)).unwrap();
+    harness.register(spec("d/new/1"), own_lease(1)).unwrap();
+    harness.register(spec("d/brief/1"), own_lease(1)).unwrap();
     harness
         .run(crate::registry::Command::Deregister(deregister("c/web/3", 0)))
         .unwrap();
@@ -213,7 +213,7 @@ fn difference_of_versions_has_each_key_once() {
         .unwrap();
     let state = harness.registry.state();
     let changes = state.changes_since(&older);
-    let found: Vec<_> = changes
+    let actual: Vec<_> = changes
         .iter()
         .map(|change| {
             (
@@ -224,7 +224,7 @@ fn difference_of_versions_has_each_key_once() {
         })
         .collect();
     assert_eq!(
-        found,
+        actual,
         [
             ("a/api/1".into(), true, true),
             ("c/web/3".into(), true, false),

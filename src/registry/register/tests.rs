@@ -5,11 +5,11 @@ use crate::{
     model::{Incarnation, InstanceKey, Status},
     registry::{
         Command, Deregister, RemoveReason, RenewalOutcome, Settings,
-        fixture::{RegistryHarness, deregister, key, own, shared, spec, spec_with_incarnation, ttl},
+        fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec, spec_with_incarnation, ttl},
     },
 };
 
-fn expecting(instance: InstanceSpec, revision: u64) -> Command {
+fn conditional_register(instance: InstanceSpec, revision: u64) -> Command {
     Command::Register(Register {
         instance,
         hold: Hold::Permanent,
@@ -36,7 +36,10 @@ fn with_settings(change: impl FnOnce(&mut Settings)) -> RegistryHarness {
 #[test]
 fn new_instance_gets_its_own_lease() {
     let mut harness = RegistryHarness::default();
-    assert_eq!(harness.register(spec("api/a"), own(5)), Ok(RegisterEffect::Created));
+    assert_eq!(
+        harness.register(spec("api/a"), own_lease(5)),
+        Ok(RegisterEffect::Created)
+    );
     assert_eq!(harness.revision(), Revision(1));
     let instance = harness.instance("api/a").unwrap();
     assert_eq!(instance.lease, Some((LeaseId(1), ttl(5))));
@@ -49,9 +52,12 @@ fn new_instance_gets_its_own_lease() {
 #[test]
 fn repeated_register_renews_without_new_revision() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own(5)).unwrap();
+    harness.register(spec("api/a"), own_lease(5)).unwrap();
     harness.now_ms = 4_000;
-    assert_eq!(harness.register(spec("api/a"), own(5)), Ok(RegisterEffect::Unchanged));
+    assert_eq!(
+        harness.register(spec("api/a"), own_lease(5)),
+        Ok(RegisterEffect::Unchanged)
+    );
     assert_eq!(harness.revision(), Revision(1));
     assert!(harness.changes.is_empty());
     assert_eq!(harness.lease_of("api/a"), LeaseId(1));
@@ -65,11 +71,11 @@ fn repeated_register_renews_without_new_revision() {
 #[test]
 fn changed_register_keeps_the_lease() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own(5)).unwrap();
+    harness.register(spec("api/a"), own_lease(5)).unwrap();
     let mut other = spec("api/a");
     other.status = Status::Draining;
     harness.now_ms = 10;
-    assert_eq!(harness.register(other, own(5)), Ok(RegisterEffect::Changed));
+    assert_eq!(harness.register(other, own_lease(5)), Ok(RegisterEffect::Changed));
     let instance = harness.instance("api/a").unwrap();
     assert_eq!(instance.lease_id(), Some(LeaseId(1)));
     assert_eq!(
@@ -82,20 +88,23 @@ fn changed_register_keeps_the_lease() {
 #[test]
 fn new_ttl_applies_immediately() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own(60)).unwrap();
-    assert_eq!(harness.register(spec("api/a"), own(2)), Ok(RegisterEffect::Changed));
+    harness.register(spec("api/a"), own_lease(60)).unwrap();
+    assert_eq!(
+        harness.register(spec("api/a"), own_lease(2)),
+        Ok(RegisterEffect::Changed)
+    );
     assert_eq!(harness.instance("api/a").unwrap().lease, Some((LeaseId(1), ttl(2))));
     assert!(harness.advance_to(2_000).is_empty());
     assert_eq!(harness.advance_to(2_001), [key("api/a")], "the shorter TTL applies");
 }
 
 #[test]
-fn takeover_ends_own_lease_in_same_revision() {
+fn takeover_removes_old_lease_in_same_revision() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own(5)).unwrap();
+    harness.register(spec("api/a"), own_lease(5)).unwrap();
     let lease = harness.grant(5);
     assert_eq!(
-        harness.register(spec("api/a"), shared(lease)),
+        harness.register(spec("api/a"), shared_lease(lease)),
         Ok(RegisterEffect::TookOver)
     );
     assert_eq!(harness.revision(), Revision(3));
@@ -105,17 +114,25 @@ fn takeover_ends_own_lease_in_same_revision() {
         harness.register(spec("api/a"), Hold::Permanent),
         Ok(RegisterEffect::TookOver)
     );
-    let left = harness.registry.state().lease(lease).unwrap();
-    assert_eq!(left.instances, 0, "the shared lease continues without the instance");
-    assert!(harness.advance_to(60_000).is_empty(), "permanent");
+    let lease_info = harness.registry.state().lease(lease).unwrap();
+    assert_eq!(
+        lease_info.instances, 0,
+        "the shared lease continues without the instance"
+    );
+    assert!(
+        harness.advance_to(60_000).is_empty(),
+        "a permanent instance never expires"
+    );
 }
 
 #[test]
-fn greater_incarnation_gets_new_lease() {
+fn newer_incarnation_gets_new_lease() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
+    harness
+        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .unwrap();
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 8), own(5)),
+        harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
         Ok(RegisterEffect::TookOver)
     );
     assert_eq!(harness.lease_of("api/a"), LeaseId(2));
@@ -125,24 +142,26 @@ fn greater_incarnation_gets_new_lease() {
         "the old process can't renew the lease any more"
     );
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 8), own(5)),
+        harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
         Ok(RegisterEffect::Unchanged)
     );
 }
 
 #[test]
-fn smaller_incarnation_is_rejected() {
+fn older_incarnation_is_rejected() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
-    for late in [6, 0] {
+    harness
+        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .unwrap();
+    for stale_incarnation in [6, 0] {
         harness.now_ms += 1;
-        let fence = Rejection::Fenced {
+        let rejection = Rejection::Fenced {
             key: key("api/a"),
             current: Incarnation(7),
         };
         assert_eq!(
-            harness.register(spec_with_incarnation("api/a", late), own(5)),
-            Err(fence)
+            harness.register(spec_with_incarnation("api/a", stale_incarnation), own_lease(5)),
+            Err(rejection)
         );
     }
     assert_eq!(harness.revision(), Revision(1));
@@ -156,14 +175,16 @@ fn smaller_incarnation_is_rejected() {
 #[test]
 fn deregistered_incarnation_cannot_register_again() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
+    harness
+        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .unwrap();
     harness.run(Command::Deregister(deregister("api/a", 7))).unwrap();
     assert!(matches!(
-        harness.register(spec_with_incarnation("api/a", 7), own(5)),
+        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
         Err(Rejection::Fenced { .. })
     ));
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 8), own(5)),
+        harness.register(spec_with_incarnation("api/a", 8), own_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }
@@ -171,18 +192,20 @@ fn deregistered_incarnation_cannot_register_again() {
 #[test]
 fn expired_incarnation_can_register_again() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
+    harness
+        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .unwrap();
     assert_eq!(harness.advance_to(5_001), [key("api/a")]);
     assert!(matches!(
-        harness.register(spec_with_incarnation("api/a", 6), own(5)),
+        harness.register(spec_with_incarnation("api/a", 6), own_lease(5)),
         Err(Rejection::Fenced { .. })
     ));
     assert!(matches!(
-        harness.register(spec_with_incarnation("api/a", 0), own(5)),
+        harness.register(spec_with_incarnation("api/a", 0), own_lease(5)),
         Err(Rejection::Fenced { .. })
     ));
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 7), own(5)),
+        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }
@@ -190,9 +213,12 @@ fn expired_incarnation_can_register_again() {
 #[test]
 fn instance_without_incarnation_leaves_no_fence() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own(5)).unwrap();
+    harness.register(spec("api/a"), own_lease(5)).unwrap();
     harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
-    assert_eq!(harness.register(spec("api/a"), own(5)), Ok(RegisterEffect::Created));
+    assert_eq!(
+        harness.register(spec("api/a"), own_lease(5)),
+        Ok(RegisterEffect::Created)
+    );
     assert_eq!(harness.registry.state().fences.len(), 0);
 }
 
@@ -204,10 +230,14 @@ fn fence_expires_after_a_day() {
         .unwrap();
     harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
     harness.now_ms = 24 * 60 * 60 * 1_000;
-    assert!(harness.register(spec_with_incarnation("api/a", 7), own(5)).is_err());
+    assert!(
+        harness
+            .register(spec_with_incarnation("api/a", 7), own_lease(5))
+            .is_err()
+    );
     harness.now_ms += 1;
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 7), own(5)),
+        harness.register(spec_with_incarnation("api/a", 7), own_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }
@@ -221,21 +251,25 @@ fn unexpected_revision_is_rejected() {
             current: Revision(current),
         })
     };
-    assert_eq!(harness.run(expecting(spec("api/a"), 3)), mismatch(0));
-    assert!(harness.run(expecting(spec("api/a"), 0)).is_ok());
-    assert_eq!(harness.run(expecting(spec("api/a"), 0)), mismatch(1));
-    assert!(harness.run(expecting(spec_with_incarnation("api/a", 1), 1)).is_ok());
+    assert_eq!(harness.run(conditional_register(spec("api/a"), 3)), mismatch(0));
+    assert!(harness.run(conditional_register(spec("api/a"), 0)).is_ok());
+    assert_eq!(harness.run(conditional_register(spec("api/a"), 0)), mismatch(1));
+    assert!(
+        harness
+            .run(conditional_register(spec_with_incarnation("api/a", 1), 1))
+            .is_ok()
+    );
 }
 
 #[test]
 fn register_requires_an_existing_shared_lease() {
     let mut harness = RegistryHarness::default();
-    let missing = harness.register(spec("api/a"), shared(LeaseId(9)));
+    let missing = harness.register(spec("api/a"), shared_lease(LeaseId(9)));
     assert_eq!(missing, Err(Rejection::LeaseNotFound(LeaseId(9))));
-    harness.register(spec("api/a"), own(5)).unwrap();
+    harness.register(spec("api/a"), own_lease(5)).unwrap();
     for name in ["api/a", "api/b"] {
-        let fence = harness.register(spec(name), shared(LeaseId(1)));
-        assert!(matches!(fence, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
+        let result = harness.register(spec(name), shared_lease(LeaseId(1)));
+        assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "lease_id"));
     }
 }
 
@@ -244,7 +278,7 @@ fn register_renews_the_shared_lease() {
     let mut harness = RegistryHarness::default();
     let lease = harness.grant(5);
     harness.now_ms = 4_000;
-    harness.register(spec("api/a"), shared(lease)).unwrap();
+    harness.register(spec("api/a"), shared_lease(lease)).unwrap();
     assert!(harness.advance_to(9_000).is_empty());
     assert_eq!(harness.advance_to(9_001), [key("api/a")]);
     assert_eq!(harness.changes[0].reason, Some(RemoveReason::Expired));
@@ -257,12 +291,12 @@ fn replicated_limits_are_enforced() {
         settings.max_leases = 1;
         settings.max_instances_per_lease = 1;
     });
-    harness.register(spec("api/a"), own(5)).unwrap();
-    let second = harness.register(spec("api/b"), own(5));
+    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    let second = harness.register(spec("api/b"), own_lease(5));
     assert_eq!(second, Err(Rejection::TooManyLeases { limit: 1 }));
     harness
-        .register(spec_with_incarnation("api/a", 1), own(5))
-        .expect("its old lease ends");
+        .register(spec_with_incarnation("api/a", 1), own_lease(5))
+        .expect("the takeover frees the old lease");
     harness.register(spec("api/b"), Hold::Permanent).unwrap();
     let third = harness.register(spec("api/c"), Hold::Permanent);
     assert!(matches!(
@@ -274,11 +308,11 @@ fn replicated_limits_are_enforced() {
     ));
     harness
         .register(spec("api/b"), Hold::Permanent)
-        .expect("it already exists");
+        .expect("an existing instance needs no extra capacity");
     harness.run(Command::Deregister(deregister("api/a", 0))).unwrap();
     let lease = harness.grant(5);
-    harness.register(spec("api/b"), shared(lease)).unwrap();
-    let full = harness.register(spec("api/c"), shared(lease));
+    harness.register(spec("api/b"), shared_lease(lease)).unwrap();
+    let full = harness.register(spec("api/c"), shared_lease(lease));
     let lease_id = Some(lease);
     assert_eq!(full, Err(Rejection::TooManyInstances { lease_id, limit: 1 }));
 }
@@ -289,16 +323,16 @@ fn batch_is_one_revision_in_key_order() {
     let lease = harness.grant(5);
     let names = ["web/b", "api/z", "web/a"];
     let instances: Vec<_> = names.iter().map(|name| spec(name)).collect();
-    assert_eq!(batch(&mut harness, instances.clone(), shared(lease)), Ok(true));
+    assert_eq!(batch(&mut harness, instances.clone(), shared_lease(lease)), Ok(true));
     assert_eq!(harness.revision(), Revision(2));
     let keys: Vec<&InstanceKey> = harness.changes.iter().map(crate::registry::Change::key).collect();
     assert_eq!(keys, [&key("api/z"), &key("web/a"), &key("web/b")]);
     assert!(harness.changes.iter().all(|change| change.revision == Revision(2)));
     harness.now_ms = 4_000;
-    assert_eq!(batch(&mut harness, instances, shared(lease)), Ok(false));
+    assert_eq!(batch(&mut harness, instances, shared_lease(lease)), Ok(false));
     assert_eq!(harness.revision(), Revision(2));
     assert!(harness.advance_to(9_000).is_empty(), "the batch renewed its lease");
-    assert_eq!(batch(&mut harness, Vec::new(), shared(lease)), Ok(false));
+    assert_eq!(batch(&mut harness, Vec::new(), shared_lease(lease)), Ok(false));
     assert!(
         harness.advance_to(14_000).is_empty(),
         "an empty batch renews its lease, too"
@@ -319,37 +353,43 @@ fn batch_is_rejected_as_a_whole() {
         Hold::Permanent,
     );
     assert!(matches!(fenced, Err(Rejection::Fenced { .. })));
-    let twice = vec![spec("web/c"), spec("web/a"), spec("web/c"), spec("web/a")];
-    let twice = batch(&mut harness, twice, Hold::Permanent);
-    assert!(matches!(twice, Err(Rejection::InvalidField { path, .. }) if path == "instances[2].key"));
-    let own_lease = batch(&mut harness, vec![spec("web/a")], own(5));
-    assert!(matches!(own_lease, Err(Rejection::InvalidField { path, .. }) if path == "hold"));
+    let duplicates = vec![spec("web/c"), spec("web/a"), spec("web/c"), spec("web/a")];
+    let result = batch(&mut harness, duplicates, Hold::Permanent);
+    assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "instances[2].key"));
+    let result = batch(&mut harness, vec![spec("web/a")], own_lease(5));
+    assert!(matches!(result, Err(Rejection::InvalidField { path, .. }) if path == "hold"));
     assert_eq!(harness.revision(), Revision(1));
     assert_eq!(harness.registry.state().instance_count(), 1);
     assert!(harness.changes.is_empty());
 }
 
 #[test]
-fn instances_share_memory_of_service_name() {
+fn service_names_are_interned() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec("api/a"), own(5)).unwrap();
-    harness.register(spec("api/b"), own(5)).unwrap();
-    let text = |name| harness.instance(name).unwrap().key().service.as_str().as_ptr();
-    assert_eq!(text("api/a"), text("api/b"));
+    harness.register(spec("api/a"), own_lease(5)).unwrap();
+    harness.register(spec("api/b"), own_lease(5)).unwrap();
+    let name_ptr = |name| harness.instance(name).unwrap().key().service.as_str().as_ptr();
+    assert_eq!(name_ptr("api/a"), name_ptr("api/b"));
 }
 
 #[test]
 fn deregister_fences_earlier_incarnations() {
     let mut harness = RegistryHarness::default();
-    harness.register(spec_with_incarnation("api/a", 7), own(5)).unwrap();
-    let late = Deregister {
+    harness
+        .register(spec_with_incarnation("api/a", 7), own_lease(5))
+        .unwrap();
+    let command = Deregister {
         incarnation: Incarnation(9),
         ..deregister("api/a", 0)
     };
-    harness.run(Command::Deregister(late)).unwrap();
-    assert!(harness.register(spec_with_incarnation("api/a", 9), own(5)).is_err());
+    harness.run(Command::Deregister(command)).unwrap();
+    assert!(
+        harness
+            .register(spec_with_incarnation("api/a", 9), own_lease(5))
+            .is_err()
+    );
     assert_eq!(
-        harness.register(spec_with_incarnation("api/a", 10), own(5)),
+        harness.register(spec_with_incarnation("api/a", 10), own_lease(5)),
         Ok(RegisterEffect::Created)
     );
 }

@@ -6,11 +6,11 @@ use crate::{
     model::{Hold, RequestId},
     registry::{
         Command, Request,
-        fixture::{RegistryHarness, deregister, key, own, shared, spec, spec_with_incarnation, ttl},
+        fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec, spec_with_incarnation, ttl},
     },
 };
 
-fn filled() -> Vec<SnapshotItem> {
+fn valid_items() -> Vec<SnapshotItem> {
     let mut harness = RegistryHarness::default();
     let lease = harness.grant(9);
     harness
@@ -20,12 +20,14 @@ fn filled() -> Vec<SnapshotItem> {
         })
         .unwrap();
     for name in ["api/a", "web/b"] {
-        harness.register(spec_with_incarnation(name, 5), shared(lease)).unwrap();
+        harness
+            .register(spec_with_incarnation(name, 5), shared_lease(lease))
+            .unwrap();
     }
-    harness.register(spec("api/c"), own(3)).unwrap();
+    harness.register(spec("api/c"), own_lease(3)).unwrap();
     harness.register(spec("api/d"), Hold::Permanent).unwrap();
     for name in ["old/a", "old/b"] {
-        harness.register(spec_with_incarnation(name, 5), own(3)).unwrap();
+        harness.register(spec_with_incarnation(name, 5), own_lease(3)).unwrap();
         harness.run(Command::Deregister(deregister(name, 5))).unwrap();
     }
     for id in ["r1", "r2"] {
@@ -41,31 +43,31 @@ fn filled() -> Vec<SnapshotItem> {
     harness.registry.state().items().collect()
 }
 
-fn read(items: Vec<SnapshotItem>) -> Result<State, InvalidSnapshot> {
+fn restore(items: Vec<SnapshotItem>) -> Result<State, InvalidSnapshot> {
     State::from_items(items.into_iter().map(Ok))
 }
 
 /// Returns valid snapshot items, with the item at `index` replaced by the result of `change`.
-fn with(index: usize, change: impl FnOnce(SnapshotItem) -> Vec<SnapshotItem>) -> Vec<SnapshotItem> {
-    let mut items = filled();
+fn replace_item(index: usize, change: impl FnOnce(SnapshotItem) -> Vec<SnapshotItem>) -> Vec<SnapshotItem> {
+    let mut items = valid_items();
     let item = items.remove(index);
     items.splice(index..index, change(item));
     items
 }
 
-fn record(item: SnapshotItem, change: impl FnOnce(&mut Instance)) -> Vec<SnapshotItem> {
+fn modify_instance(item: SnapshotItem, change: impl FnOnce(&mut Instance)) -> Vec<SnapshotItem> {
     let SnapshotItem::Instance(mut record) = item else {
         panic!("expected an instance, got {item:?}");
     };
     let spec = record.spec.clone();
     if let Some(record) = Arc::get_mut(&mut record) {
         change(record);
-        return vec![SnapshotItem::Instance(record_of(record, spec))];
+        return vec![SnapshotItem::Instance(copy_instance(record, spec))];
     }
     panic!("the record is shared");
 }
 
-fn record_of(record: &Instance, spec: crate::model::InstanceSpec) -> Arc<Instance> {
+fn copy_instance(record: &Instance, spec: crate::model::InstanceSpec) -> Arc<Instance> {
     Arc::new(Instance {
         spec,
         lease: record.lease,
@@ -79,7 +81,7 @@ fn record_of(record: &Instance, spec: crate::model::InstanceSpec) -> Arc<Instanc
 
 #[test]
 fn state_is_restored_from_its_items() {
-    let items = filled();
+    let items = valid_items();
     let kinds: Vec<&str> = items
         .iter()
         .map(|item| match item {
@@ -96,7 +98,7 @@ fn state_is_restored_from_its_items() {
         "request", "request",
     ];
     assert_eq!(kinds, order);
-    let state = read(items.clone()).unwrap();
+    let state = restore(items.clone()).unwrap();
     assert_invariants(&state);
     assert_eq!(state.items().collect::<Vec<_>>(), items);
 }
@@ -105,7 +107,7 @@ fn state_is_restored_from_its_items() {
 fn empty_state_has_one_item() {
     let items: Vec<_> = State::default().items().collect();
     assert_eq!(items.len(), 1);
-    assert_eq!(read(items).unwrap().revision(), Revision(0));
+    assert_eq!(restore(items).unwrap().revision(), Revision(0));
 }
 
 #[test]
@@ -118,33 +120,30 @@ fn newer_format_comes_first() {
     harness.run(Command::SetFormat(format.clone())).unwrap();
     let items: Vec<_> = harness.registry.state().items().collect();
     assert_eq!(items[0], SnapshotItem::Format(format.clone()));
-    assert_eq!(read(items.clone()).unwrap().format(), &format);
+    assert_eq!(restore(items.clone()).unwrap().format(), &format);
     let (first, state) = (items[0].clone(), items[1].clone());
-    expect_problem(vec![state.clone(), first.clone()], "out of order");
-    expect_problem(
-        vec![first.clone(), first, state.clone()],
-        "doesn't start with the state",
-    );
-    expect_problem(vec![SnapshotItem::Format(Format::default()), state], "first format");
+    assert_restore_result(vec![state.clone(), first.clone()], "out of order");
+    assert_restore_result(vec![first.clone(), first, state.clone()], "missing state item");
+    assert_restore_result(vec![SnapshotItem::Format(Format::default()), state], "initial format");
 }
 
 #[test]
 fn reader_errors_are_returned() {
     #[derive(Debug, PartialEq)]
-    struct Torn;
-    impl From<InvalidSnapshot> for Torn {
+    struct ReadError;
+    impl From<InvalidSnapshot> for ReadError {
         fn from(_: InvalidSnapshot) -> Self {
             panic!("the items are valid");
         }
     }
-    let items = filled().into_iter().take(3).map(Ok).chain([Err(Torn)]);
-    assert_eq!(State::from_items(items).err(), Some(Torn));
+    let items = valid_items().into_iter().take(3).map(Ok).chain([Err(ReadError)]);
+    assert_eq!(State::from_items(items).err(), Some(ReadError));
 }
 
 #[test]
 fn contradictory_items_are_rejected() {
     let state_at = |revision: u64, next: u64| {
-        with(0, |_| {
+        replace_item(0, |_| {
             vec![SnapshotItem::State {
                 revision: Revision(revision),
                 clock: LeaseTime(1_000_000_000),
@@ -166,71 +165,92 @@ fn contradictory_items_are_rejected() {
     };
     let day = 24 * 60 * 60 * 1_000_000_000_u64;
     let cases: Vec<(Vec<SnapshotItem>, &str)> = vec![
-        (Vec::new(), "is empty"),
-        (with(0, |_| Vec::new()), "doesn't start with the state"),
-        (with(1, |item| vec![filled().remove(0), item]), "two states"),
+        (Vec::new(), "no items"),
+        (replace_item(0, |_| Vec::new()), "missing state item"),
+        (
+            replace_item(1, |item| vec![valid_items().remove(0), item]),
+            "duplicate state item",
+        ),
         (state_at(99, 0), "invalid next lease id"),
         (state_at(99, (1 << 62) + 1), "invalid next lease id"),
         (state_at(99, 2), "never assigned"),
         (state_at(u64::MAX, 99), "is too large"),
         (state_at(3, 99), "at revision 3"),
-        (with(1, |_| Vec::new()), "which doesn't exist"),
-        (with(2, |item| vec![item.clone(), item]), "out of order"),
-        (with(2, |_| vec![lease(2, true, u64::MAX)]), "more than one TTL ahead"),
-        (with(2, |_| vec![lease(2, false, 0)]), ""),
-        (with(1, |_| vec![lease(1, true, 0)]), "different TTLs"),
-        (with(1, |_| vec![lease(0, false, 0)]), "never assigned"),
-        (with(3, |_| vec![lease(1 << 62, true, 0)]), "never assigned"),
-        (with(3, |_| vec![lease(1 << 63, false, 0)]), "never assigned"),
-        (with(3, |item| vec![item, lease(u64::MAX, false, 0)]), "never assigned"),
-        (with(5, |_| Vec::new()), "holds no instance"),
-        (with(5, |item| vec![item.clone(), item]), "out of order"),
-        (with(5, |item| vec![item, lease(3, false, 0)]), "out of order"),
+        (replace_item(1, |_| Vec::new()), "which doesn't exist"),
+        (replace_item(2, |item| vec![item.clone(), item]), "out of order"),
         (
-            with(5, |item| record(item, |r| r.lease = Some((LeaseId(1), ttl(9))))),
+            replace_item(2, |_| vec![lease(2, true, u64::MAX)]),
+            "more than one TTL ahead",
+        ),
+        (replace_item(2, |_| vec![lease(2, false, 0)]), ""),
+        (replace_item(1, |_| vec![lease(1, true, 0)]), "different TTLs"),
+        (replace_item(1, |_| vec![lease(0, false, 0)]), "never assigned"),
+        (replace_item(3, |_| vec![lease(1 << 62, true, 0)]), "never assigned"),
+        (replace_item(3, |_| vec![lease(1 << 63, false, 0)]), "never assigned"),
+        (
+            replace_item(3, |item| vec![item, lease(u64::MAX, false, 0)]),
+            "never assigned",
+        ),
+        (replace_item(5, |_| Vec::new()), "holds no instance"),
+        (replace_item(5, |item| vec![item.clone(), item]), "out of order"),
+        (replace_item(5, |item| vec![item, lease(3, false, 0)]), "out of order"),
+        (
+            replace_item(5, |item| {
+                modify_instance(item, |r| r.lease = Some((LeaseId(1), ttl(9))))
+            }),
             "holds no instance",
         ),
         (
-            with(5, |item| record(item, |r| r.lease = Some((LeaseId(7), ttl(9))))),
+            replace_item(5, |item| {
+                modify_instance(item, |r| r.lease = Some((LeaseId(7), ttl(9))))
+            }),
             "which doesn't exist",
         ),
         (
-            with(6, |item| record(item, |r| r.lease = Some((LeaseId(2), ttl(3))))),
-            "holds two instances",
+            replace_item(6, |item| {
+                modify_instance(item, |r| r.lease = Some((LeaseId(2), ttl(3))))
+            }),
+            "has multiple instances",
         ),
         (
-            with(6, |item| record(item, |r| r.create_revision = Revision(0))),
+            replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(0))),
             "at revision",
         ),
         (
-            with(6, |item| record(item, |r| r.create_revision = Revision(90))),
+            replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(90))),
             "at revision",
         ),
-        (with(8, |item| vec![item.clone(), item]), "out of order"),
-        (with(8, |item| vec![filled().remove(6), item]), "out of order"),
+        (replace_item(8, |item| vec![item.clone(), item]), "out of order"),
         (
-            with(8, |item| vec![item, fence("web/b", 0)]),
+            replace_item(8, |item| vec![valid_items().remove(6), item]),
+            "out of order",
+        ),
+        (
+            replace_item(8, |item| vec![item, fence("web/b", 0)]),
             "both a record and a fence",
         ),
-        (with(9, |_| vec![fence("old/b", 2 * day)]), "expires later"),
-        (with(10, |item| vec![item.clone(), item]), "remembered twice"),
         (
-            with(10, |item| vec![item, fence("old/c", 0)]),
-            "after the remembered requests",
+            replace_item(9, |_| vec![fence("old/b", 2 * day)]),
+            "exceeds the maximum lifetime",
+        ),
+        (replace_item(10, |item| vec![item.clone(), item]), "duplicate request"),
+        (
+            replace_item(10, |item| vec![item, fence("old/c", 0)]),
+            "after the request items",
         ),
     ];
     for (items, problem) in cases {
-        expect_problem(items, problem);
+        assert_restore_result(items, problem);
     }
 }
 
 /// Asserts that the items are rejected with `problem`, or accepted if `problem` is empty.
-fn expect_problem(items: Vec<SnapshotItem>, problem: &str) {
-    let shown = format!("{items:#?}");
-    match read(items) {
-        Err(InvalidSnapshot(found)) => assert!(!problem.is_empty() && found.contains(problem), "{found}\n{shown}"),
+fn assert_restore_result(items: Vec<SnapshotItem>, problem: &str) {
+    let dump = format!("{items:#?}");
+    match restore(items) {
+        Err(InvalidSnapshot(message)) => assert!(!problem.is_empty() && message.contains(problem), "{message}\n{dump}"),
         Ok(state) => {
-            assert_eq!(problem, "", "{shown}");
+            assert_eq!(problem, "", "{dump}");
             assert_invariants(&state);
         }
     }
@@ -238,7 +258,7 @@ fn expect_problem(items: Vec<SnapshotItem>, problem: &str) {
 
 #[test]
 fn too_many_fences_are_rejected() {
-    let items = with(0, |item| match item {
+    let items = replace_item(0, |item| match item {
         SnapshotItem::State {
             revision,
             clock,
@@ -255,5 +275,5 @@ fn too_many_fences_are_rejected() {
         }],
         other => vec![other],
     });
-    assert!(read(items).is_err_and(|InvalidSnapshot(problem)| problem.contains("more than 1 fences")));
+    assert!(restore(items).is_err_and(|InvalidSnapshot(problem)| problem.contains("more than 1 fences")));
 }

@@ -10,7 +10,7 @@ const WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
 const WINDOW_MAX: Duration = Duration::from_millis(20);
 /// The shortest window that is worth a timer.
 pub(super) const WINDOW_MIN: Duration = Duration::from_millis(1);
-/// The minimum number of changes in a step of a busy watch. Busy watches get a longer window.
+/// The minimum number of changes per delivery for a watch to count as busy. Busy watches get a longer window.
 const BUSY_CHANGES: u32 = 4;
 /// The maximum average interval between the changes of a busy watch.
 const BUSY_INTERVAL: Duration = Duration::from_millis(2);
@@ -34,7 +34,7 @@ pub(super) fn batching_window(watches: usize, busy: bool) -> Duration {
 }
 
 /// Returns the time until the next multiple of `window` that is at least a quarter of a window away. Aligned windows
-/// let the watchers of a group read at the same time, and therefore share a step.
+/// let watchers with the same selector read at the same time and share one encoded response.
 pub(super) fn until_window_end(uptime: Duration, window: Duration) -> Duration {
     let earliest = uptime + window / 4;
     let remainder = Duration::from_nanos_u128(earliest.as_nanos() % window.as_nanos().max(1));
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_windows_end_together() {
+    fn windows_are_aligned() {
         let ms = Duration::from_millis;
         let deadlines = [0, 1, 9, 14, 15, 16, 29, 30].map(|uptime| ms(uptime) + until_window_end(ms(uptime), ms(20)));
         assert_eq!(deadlines, [20, 20, 20, 20, 40, 40, 40, 40].map(ms));

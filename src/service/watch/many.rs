@@ -13,8 +13,8 @@ use tonic::{Status, Streaming};
 
 use super::{
     super::{
-        call::{CALL_MAX, Freshness, ResponseStream, header},
-        status::{bad_read, stream_error},
+        call::{Freshness, MAX_CALL_TIMEOUT, ResponseStream, header},
+        status::{invalid_read, stream_error},
     },
     STREAM_BUFFER, Sender, api_error,
     running_watch::RunningWatch,
@@ -34,7 +34,7 @@ use crate::{
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves many watches on one stream.
-pub(in super::super) fn many(
+pub(in super::super) fn serve_watch_many(
     node: Node,
     requests: Streaming<v1::WatchManyRequest>,
 ) -> ResponseStream<SharedWatchResponse> {
@@ -55,7 +55,7 @@ pub(in super::super) fn many(
             () = timeout => Err(api_error(NodeError::ShuttingDown).into_status()),
         };
         if let Err(status) = result {
-            stream.tx.end_with(status);
+            stream.tx.close_with(status);
         }
     })
 }
@@ -89,7 +89,7 @@ impl WatchManyStream {
                 }
                 request = requests.message(), if !half_closed => match request.map_err(stream_error)? {
                     None => half_closed = true,
-                    Some(request) => self.handle(request::watch_many(request).map_err(bad_read)?).await,
+                    Some(request) => self.handle(request::watch_many(request).map_err(invalid_read)?).await,
                 }
             }
         }
@@ -130,7 +130,7 @@ impl WatchManyStream {
         self.watches.insert(watch_id, abort_handle);
         self.tasks.spawn(async move {
             let run = async {
-                match RunningWatch::open(node, watch_id, request, Instant::now() + CALL_MAX).await {
+                match RunningWatch::open(node, watch_id, request, Instant::now() + MAX_CALL_TIMEOUT).await {
                     Ok(watch) => watch.run(&tx).await,
                     Err(error) => error,
                 }

@@ -1,7 +1,8 @@
 //! The Watch and WatchMany calls.
 //!
-//! Each watch runs in a task that reads one step at a time from the hub, and sends it when the stream's buffer has
-//! space. A client that stops reading retains a few messages and at most one snapshot until its stream is closed.
+//! Each watch runs in a task that reads one batch of changes at a time from the watch hub, and sends it when the
+//! stream's buffer has space. A client that stops reading retains a few messages and at most one snapshot until its
+//! stream is closed.
 
 mod batching;
 mod many;
@@ -10,11 +11,11 @@ mod running_watch;
 use tokio::time::Instant;
 use tonic::Status;
 
-pub(super) use self::many::many;
+pub(super) use self::many::serve_watch_many;
 use self::running_watch::RunningWatch;
 use super::{
     call::{ResponseSender, ResponseStream},
-    status::{CallKind, bad_read, detail},
+    status::{CallKind, invalid_read, to_api_error},
 };
 use crate::{
     node::{Node, NodeError},
@@ -27,12 +28,12 @@ const STREAM_BUFFER: usize = 4;
 type Sender = ResponseSender<SharedWatchResponse>;
 
 /// Serves one watch on its own stream. If the watch can't start, the call fails.
-pub(super) async fn one(
+pub(super) async fn serve_watch(
     node: Node,
     request: v1::WatchRequest,
     deadline: Instant,
 ) -> Result<ResponseStream<SharedWatchResponse>, Status> {
-    let request = request::watch(request, &Path::Root).map_err(bad_read)?;
+    let request = request::watch(request, &Path::Root).map_err(invalid_read)?;
     let stop = node.stopping();
     let watch = RunningWatch::open(node, 0, request, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;
@@ -42,10 +43,10 @@ pub(super) async fn one(
             () = stop.cancelled() => api_error(NodeError::ShuttingDown),
             error = watch.run(&tx) => error,
         };
-        tx.end_with(error.into_status());
+        tx.close_with(error.into_status());
     }))
 }
 
 fn api_error(error: NodeError) -> Box<ApiError> {
-    Box::new(detail(error, CallKind::Read))
+    Box::new(to_api_error(error, CallKind::Read))
 }

@@ -1,4 +1,4 @@
-//! Encodes the deliveries of one watch and sends them on its stream.
+//! Encodes the snapshots and changes of one watch and sends them on its stream.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
@@ -9,7 +9,7 @@ use tracing::Instrument as _;
 
 use super::{
     super::{
-        call::{Freshness, header, stalled},
+        call::{Freshness, header, stall_error},
         paging::{fill, fill_instances},
     },
     Sender, api_error,
@@ -36,7 +36,7 @@ const CHANGES_MAX_BYTES: usize = 512 << 10;
 /// The maximum number of changes in one message.
 const CHANGES_MAX: usize = 5_000;
 /// The minimum interval between `max_age` checks.
-const AGE_CHECK_MIN: Duration = Duration::from_millis(5);
+const MIN_AGE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 type Result<T> = std::result::Result<T, Box<ApiError>>;
 
@@ -56,10 +56,7 @@ pub(super) struct RunningWatch {
 }
 
 impl RunningWatch {
-    /// Opens a watch.
-    ///
-    /// # Errors
-    /// The node's state is older than `max_age` and can't be refreshed, or the node rejects the watch.
+    /// Opens a watch. Fails if the node's state is older than `max_age` and can't be refreshed.
     pub(super) async fn open(node: Node, watch_id: i64, request: request::Watch, deadline: Instant) -> Result<Self> {
         if check_age(&node, request.max_age).is_err() {
             node.refresh_age(deadline).await;
@@ -119,7 +116,8 @@ impl RunningWatch {
         Ok((Instant::now() + age_check_delay(remaining)).min(self.sent_at + self.progress_interval))
     }
 
-    /// Sends a delivery. If it drained the watch, also waits for the end of the batching window.
+    /// Sends a snapshot or a batch of changes. If the watcher has caught up, also waits for the end of the batching
+    /// window.
     async fn deliver(&mut self, tx: &Sender, delivery: Delivery) -> Result<()> {
         let (changes, revision) = match delivery {
             Delivery::Snapshot { state, reset } => return self.send_snapshot(tx, &state, reset).await,
@@ -129,7 +127,7 @@ impl RunningWatch {
         let mut next = 0;
         while next < changes.len() {
             let permit = reserve(tx).await?;
-            let response = encode_step(&changes, &mut next, self.node.position(revision));
+            let response = encode_changes(&changes, &mut next, self.node.position(revision));
             self.send(permit, revision, response);
         }
         drop(changes);
@@ -191,10 +189,12 @@ impl RunningWatch {
 /// Waits until the stream's buffer has space.
 async fn reserve(tx: &Sender) -> Result<Permit<'_, SharedWatchResponse>> {
     // A disconnected client never receives the error, so only the timeout needs a message.
-    tx.reserve_in_time().await.map_err(|_| Box::new(stalled("watch")))
+    tx.reserve_with_timeout()
+        .await
+        .map_err(|_| Box::new(stall_error("watch")))
 }
 
-/// Returns a response without a watch id and a header. Only the last response of a step contains the position.
+/// Returns a response without a watch id and a header. The position is omitted if `more` responses follow.
 fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool) -> SharedWatchResponse {
     let rest = WatchResponse {
         kind: kind.into(),
@@ -209,11 +209,11 @@ fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool)
     }
 }
 
-/// Encodes as many changes from index `next` on as fit into one response, and advances `next`.
+/// Encodes as many of `changes[*next..]` as fit into one response, and advances `next`.
 ///
-/// A step that several watchers receive in a single response is encoded once. Other responses refer to the cached bytes
-/// of their records, so that slow clients don't retain copies.
-fn encode_step(changes: &Changes, next: &mut usize, position: Position) -> SharedWatchResponse {
+/// Changes that several watchers share are encoded only once if they fit into a single response. Other responses refer
+/// to the cached bytes of their records, so that slow clients don't retain copies.
+fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> SharedWatchResponse {
     let shared = match changes.encoded().get() {
         Some(shared) => shared,
         None => {
@@ -276,7 +276,7 @@ fn check_age(node: &Node, max_age: Option<Duration>) -> Result<Duration> {
 
 /// Returns the delay before the next age check. The cap keeps a huge `max_age` from overflowing an `Instant`.
 fn age_check_delay(remaining: Duration) -> Duration {
-    remaining.clamp(AGE_CHECK_MIN, request::PROGRESS_MAX)
+    remaining.clamp(MIN_AGE_CHECK_INTERVAL, request::PROGRESS_MAX)
 }
 
 #[cfg(test)]
@@ -306,11 +306,11 @@ mod tests {
         (0..count).map(removal).collect::<Vec<_>>().into()
     }
 
-    /// Returns the ids in each message of a step.
+    /// Encodes `changes` and returns the instance ids in each message.
     fn message_ids(changes: &Changes) -> Vec<Vec<String>> {
         let (mut messages, mut next) = (Vec::new(), 0);
         while next < changes.len() {
-            let response = encode_step(changes, &mut next, position());
+            let response = encode_changes(changes, &mut next, position());
             let bytes = response.encode_to_vec();
             assert_eq!(bytes.len(), response.encoded_len());
             let response = v1::WatchResponse::decode(bytes.as_slice()).unwrap();
@@ -327,17 +327,17 @@ mod tests {
         let changes = removals(3);
         assert_eq!(message_ids(&changes), [["i0", "i1", "i2"]]);
         assert!(changes.encoded().get().is_none(), "no other watcher gets these changes");
-        let others = changes.clone();
+        let other_watcher = changes.clone();
         assert_eq!(message_ids(&changes), [["i0", "i1", "i2"]]);
-        assert_eq!(message_ids(&others), [["i0", "i1", "i2"]]);
-        let [one, other] = [&changes, &others].map(|changes| encode_step(changes, &mut 0, position()));
-        assert_eq!(one.shared.as_ptr(), other.shared.as_ptr());
+        assert_eq!(message_ids(&other_watcher), [["i0", "i1", "i2"]]);
+        let [first, second] = [&changes, &other_watcher].map(|changes| encode_changes(changes, &mut 0, position()));
+        assert_eq!(first.shared.as_ptr(), second.shared.as_ptr());
     }
 
     #[test]
-    fn long_step_is_split_into_messages() {
+    fn large_batch_is_split_into_messages() {
         let changes = removals(CHANGES_MAX + 1);
-        let _others = changes.clone();
+        let _other_watcher = changes.clone();
         let messages = message_ids(&changes);
         let lengths: Vec<_> = messages.iter().map(Vec::len).collect();
         assert_eq!(lengths, [CHANGES_MAX, 1]);
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn huge_max_age_does_not_overflow() {
         for (remaining, delay) in [
-            (Duration::ZERO, AGE_CHECK_MIN),
+            (Duration::ZERO, MIN_AGE_CHECK_INTERVAL),
             (Duration::from_secs(3), Duration::from_secs(3)),
             (Duration::MAX, request::PROGRESS_MAX),
         ] {

@@ -4,7 +4,7 @@ use crate::{
     model::{LeaseId, limits::RENEWAL_IDS_MAX},
     wire::{
         FieldErrors,
-        field::{Fields, Path},
+        field::{Path, Validator},
         v1,
     },
 };
@@ -22,12 +22,9 @@ pub struct Renew {
 }
 
 /// Parses a Renew request.
-///
-/// # Errors
-/// The request has too many ids.
 pub fn renew(request: v1::RenewRequest) -> Result<Renew, FieldErrors> {
-    Fields::check(|fields| {
-        fields.at_most(&Path::Root.field("lease_ids"), request.lease_ids.len(), RENEWAL_IDS_MAX)?;
+    Validator::run(|validator| {
+        validator.max_len(&Path::Root.field("lease_ids"), request.lease_ids.len(), RENEWAL_IDS_MAX)?;
         let lease_id = |id: &i64| u64::try_from(*id).ok().filter(|&id| id > 0).map(LeaseId);
         Some(Renew {
             seq: request.seq,
@@ -37,12 +34,12 @@ pub fn renew(request: v1::RenewRequest) -> Result<Renew, FieldErrors> {
     })
 }
 
-impl Fields {
-    /// Checks the id of an existing lease.
+impl Validator {
+    /// Validates a required lease id.
     pub(super) fn lease_id(&mut self, path: &Path<'_>, id: i64) -> Option<LeaseId> {
         match u64::try_from(id) {
             Ok(id) if id > 0 => Some(LeaseId(id)),
-            _ => self.reject(path, format_args!("must be 1 or more, got {id}")),
+            _ => self.reject(path, format_args!("must be positive, got {id}")),
         }
     }
 }

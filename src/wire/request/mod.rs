@@ -1,7 +1,7 @@
-//! Checks the requests of clients. Each function converts a request to checked values, or returns all violations.
+//! Validates client requests. Each function converts a request to validated values, or returns all violations.
 //!
 //! These functions enforce all of [`crate::model::limits`] that a single request can exceed, and no later code checks
-//! them again. Whatever depends on the state, such as whether a lease exists, is checked by the registry.
+//! them again. The registry validates anything that depends on the state, such as whether a lease exists.
 
 mod leases;
 mod reads;

@@ -1,4 +1,4 @@
-//! Validates read requests. Each function returns the checked values, or all violations.
+//! Validates read requests. Each function returns the validated values, or all violations.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     },
     wire::{
         FieldErrors,
-        field::{Fields, Path},
+        field::{Path, Validator},
         page_token::{Cursor, PageToken, request_hash},
         selector::selector_to_proto,
         v1,
@@ -23,7 +23,7 @@ use crate::{
 pub enum Consistency {
     /// The response reflects every write that was acknowledged before the read arrived.
     Linearizable,
-    /// The response reflects the node's own state.
+    /// The response reflects the node's local state.
     Stale {
         /// The maximum age of that state, if there is a limit.
         max_age: Option<Duration>,
@@ -66,66 +66,66 @@ type Result<T> = std::result::Result<T, FieldErrors>;
 
 /// Validates a Get request.
 pub fn get(request: v1::GetRequest) -> Result<(InstanceKey, ReadOptions)> {
-    Fields::check(|fields| {
-        let key = fields.key(&Path::Root.field("key"), request.key);
-        key.zip(fields.read_options(request.read))
+    Validator::run(|validator| {
+        let key = validator.key(&Path::Root.field("key"), request.key);
+        key.zip(validator.read_options(request.read))
     })
 }
 
 /// Validates a List request.
 pub fn list(request: v1::ListRequest) -> Result<(Selector, PageRequest<InstanceKey>)> {
-    Fields::check(|fields| {
-        let selector = fields.selector(&Path::Root.field("selector"), request.selector);
+    Validator::run(|validator| {
+        let selector = validator.selector(&Path::Root.field("selector"), request.selector);
         let canonical = selector.as_ref().map(selector_to_proto).unwrap_or_default();
         let hash = request_hash("instances", &canonical.encode_to_vec());
-        selector.zip(fields.page(request.read, request.page_size, &request.page_token, hash))
+        selector.zip(validator.page(request.read, request.page_size, &request.page_token, hash))
     })
 }
 
 /// Validates a ListServices request. The namespace is `None` if the request is for all namespaces.
 pub fn list_services(request: &v1::ListServicesRequest) -> Result<(Option<Namespace>, PageRequest<ServiceKey>)> {
-    Fields::check(|fields| {
-        let namespace = fields.namespaces(&Path::Root, &request.namespace, request.all_namespaces);
-        // No namespace has an empty name, so it can stand for all of them.
+    Validator::run(|validator| {
+        let namespace = validator.namespaces(&Path::Root, &request.namespace, request.all_namespaces);
+        // Namespace names are never empty, so "" can represent all namespaces.
         let name = namespace.iter().flatten().next().map_or("", Namespace::as_str);
         let hash = request_hash("services", name.as_bytes());
-        namespace.zip(fields.page(request.read, request.page_size, &request.page_token, hash))
+        namespace.zip(validator.page(request.read, request.page_size, &request.page_token, hash))
     })
 }
 
 /// Validates a ListNamespaces request.
 pub fn list_namespaces(request: &v1::ListNamespacesRequest) -> Result<PageRequest<Namespace>> {
     let hash = request_hash("namespaces", &[]);
-    Fields::check(|fields| fields.page(request.read, request.page_size, &request.page_token, hash))
+    Validator::run(|validator| validator.page(request.read, request.page_size, &request.page_token, hash))
 }
 
 /// Validates a GetLease request, which also lists the lease's instances.
 pub fn get_lease(request: &v1::GetLeaseRequest) -> Result<(LeaseId, PageRequest<InstanceKey>)> {
     let hash = request_hash("lease", &request.lease_id.to_be_bytes());
-    Fields::check(|fields| {
-        let lease_id = fields.lease_id(&Path::Root.field("lease_id"), request.lease_id);
-        lease_id.zip(fields.page(request.read, request.page_size, &request.page_token, hash))
+    Validator::run(|validator| {
+        let lease_id = validator.lease_id(&Path::Root.field("lease_id"), request.lease_id);
+        lease_id.zip(validator.page(request.read, request.page_size, &request.page_token, hash))
     })
 }
 
 /// Validates a ListLeases request.
 pub fn list_leases(request: &v1::ListLeasesRequest) -> Result<PageRequest<LeaseId>> {
     let hash = request_hash("leases", &[]);
-    Fields::check(|fields| fields.page(request.read, request.page_size, &request.page_token, hash))
+    Validator::run(|validator| validator.page(request.read, request.page_size, &request.page_token, hash))
 }
 
 /// Validates a GetStateHash request. Returns the requested log index, or `None` for the last applied one.
 pub fn get_state_hash(request: &v1::GetStateHashRequest) -> Result<Option<LogIndex>> {
-    let index = Fields::check(|fields| fields.number(&Path::Root.field("at_index"), request.at_index))?;
+    let index = Validator::run(|validator| validator.number(&Path::Root.field("at_index"), request.at_index))?;
     Ok((index > 0).then_some(LogIndex(index)))
 }
 
 /// Validates a GetSettings request.
 pub fn get_settings(request: v1::GetSettingsRequest) -> Result<ReadOptions> {
-    Fields::check(|fields| fields.read_options(request.read))
+    Validator::run(|validator| validator.read_options(request.read))
 }
 
-impl Fields {
+impl Validator {
     pub(super) fn read_options(&mut self, read: Option<v1::ReadOptions>) -> Option<ReadOptions> {
         use v1::read_options::Consistency as Proto;
         let Some(read) = read else {
@@ -139,13 +139,12 @@ impl Fields {
                 max_age: max_age.flatten(),
             }),
             Ok(Proto::Unspecified | Proto::Linearizable) if read.max_age.is_none() => Some(Consistency::Linearizable),
-            Ok(Proto::Unspecified | Proto::Linearizable) => self.reject(
-                &path.field("max_age"),
-                "is only allowed for STALE reads; a LINEARIZABLE read is never old",
-            ),
+            Ok(Proto::Unspecified | Proto::Linearizable) => {
+                self.reject(&path.field("max_age"), "is only allowed for STALE reads")
+            }
             Err(_) => self.reject(
                 &path.field("consistency"),
-                format_args!("has the unknown value {}", read.consistency),
+                format_args!("has unknown value {}", read.consistency),
             ),
         };
         let min_revision = self.number(&path.field("min_revision"), read.min_revision);

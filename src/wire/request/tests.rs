@@ -10,7 +10,7 @@ use crate::{
 };
 
 fn generated_id() -> InstanceId {
-    InstanceId::parse("made-up").unwrap()
+    InstanceId::parse("generated").unwrap()
 }
 
 fn write(message: WriteRequest) -> Result<Request, FieldErrors> {
@@ -76,13 +76,13 @@ fn selector() -> v1::Selector {
     }
 }
 
-fn span(seconds: i64, nanos: i32) -> Option<prost_types::Duration> {
+fn duration(seconds: i64, nanos: i32) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos })
 }
 
 /// Returns the paths of the violations.
-fn paths<T: std::fmt::Debug>(answer: Result<T, FieldErrors>) -> Vec<String> {
-    answer
+fn paths<T: std::fmt::Debug>(result: Result<T, FieldErrors>) -> Vec<String> {
+    result
         .unwrap_err()
         .violations()
         .iter()
@@ -110,7 +110,7 @@ fn minimal_register_gets_defaults() {
     assert_eq!(register.hold, Hold::Own { ttl: Ttl::DEFAULT });
     assert_eq!(register.expected_mod_revision, None);
     let spec = register.instance;
-    assert_eq!(spec.key.to_string(), "default/web/made-up");
+    assert_eq!(spec.key.to_string(), "default/web/generated");
     assert_eq!((spec.status, spec.weight, spec.incarnation.0), (Status::Up, 100, 0));
 }
 
@@ -184,14 +184,14 @@ fn invalid_instance_fields_are_reported_by_path() {
 }
 
 #[test]
-fn invalid_holds_are_reported_by_path() {
+fn invalid_lease_options_are_reported_by_path() {
     use v1::register_request::Hold as Proto;
-    let own = |ttl| Some(Proto::OwnLease(v1::OwnLease { ttl }));
+    let own_lease = |ttl| Some(Proto::OwnLease(v1::OwnLease { ttl }));
     for (hold, path) in [
-        (own(span(0, 999_000_000)), "own_lease.ttl"),
-        (own(span(86_400, 1_000_000)), "own_lease.ttl"),
-        (own(span(5, 1)), "own_lease.ttl"),
-        (own(span(-5, 0)), "own_lease.ttl"),
+        (own_lease(duration(0, 999_000_000)), "own_lease.ttl"),
+        (own_lease(duration(86_400, 1_000_000)), "own_lease.ttl"),
+        (own_lease(duration(5, 1)), "own_lease.ttl"),
+        (own_lease(duration(-5, 0)), "own_lease.ttl"),
         (Some(Proto::LeaseId(0)), "lease_id"),
         (Some(Proto::LeaseId(-1)), "lease_id"),
         (Some(Proto::Permanent(false)), "permanent"),
@@ -212,7 +212,7 @@ fn invalid_holds_are_reported_by_path() {
 #[test]
 fn record_size_is_limited_to_64_kib() {
     use prost::Message as _;
-    let of_size = |size: usize| {
+    let request_with_size = |size: usize| {
         let mut instance = instance();
         // The record contains the default values.
         instance.key.as_mut().unwrap().namespace = "default".into();
@@ -222,29 +222,29 @@ fn record_size_is_limited_to_64_kib() {
             instance.metadata.insert(format!("k{n:02}"), "x".repeat(4_096));
         }
         instance.metadata.insert("rest".into(), String::new());
-        // The last value fills the record up. An empty value takes 4 bytes less, because its tag and length are
+        // The last value pads the record to `size`. An empty value takes 4 bytes less, because its tag and length are
         // omitted.
         let missing = size - instance.encoded_len() - 4;
         instance.metadata.insert("rest".into(), "x".repeat(missing));
         assert_eq!(instance.encoded_len(), size);
         registration(|request| request.instance = Some(instance))
     };
-    assert!(register(of_size(RECORD_MAX_BYTES), generated_id).is_ok());
+    assert!(register(request_with_size(RECORD_MAX_BYTES), generated_id).is_ok());
     assert_eq!(
-        paths(register(of_size(RECORD_MAX_BYTES + 1), generated_id)),
+        paths(register(request_with_size(RECORD_MAX_BYTES + 1), generated_id)),
         ["instance"]
     );
     // The size includes an id that the server chooses, but no output-only fields.
-    let mut nameless = of_size(RECORD_MAX_BYTES);
-    nameless.instance.as_mut().unwrap().key.as_mut().unwrap().id = String::new();
-    assert!(register(nameless.clone(), || InstanceId::parse("i-1").unwrap()).is_ok());
+    let mut without_id = request_with_size(RECORD_MAX_BYTES);
+    without_id.instance.as_mut().unwrap().key.as_mut().unwrap().id = String::new();
+    assert!(register(without_id.clone(), || InstanceId::parse("i-1").unwrap()).is_ok());
     assert_eq!(
-        paths(register(nameless, || InstanceId::parse("i-12").unwrap())),
+        paths(register(without_id, || InstanceId::parse("i-12").unwrap())),
         ["instance"]
     );
-    let mut stamped = of_size(RECORD_MAX_BYTES);
-    stamped.instance.as_mut().unwrap().mod_revision = i64::MAX;
-    assert!(register(stamped, generated_id).is_ok());
+    let mut with_revision = request_with_size(RECORD_MAX_BYTES);
+    with_revision.instance.as_mut().unwrap().mod_revision = i64::MAX;
+    assert!(register(with_revision, generated_id).is_ok());
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn all_violations_are_reported_together() {
 }
 
 #[test]
-fn batch_size_and_unique_keys_are_checked() {
+fn batch_size_and_unique_keys_are_validated() {
     let batch = |count: usize| v1::BatchRegisterRequest {
         instances: (0..count)
             .map(|n| {
@@ -284,11 +284,11 @@ fn batch_size_and_unique_keys_are_checked() {
     assert_eq!((ids.len(), ids[999].as_str()), (1_000, "i-999"));
     assert_eq!(paths(batch_register(batch(1_001))), ["instances"]);
     assert_eq!(paths(batch_register(batch(0))), ["instances"]);
-    let mut twice = batch(3);
-    twice.instances[2] = twice.instances[0].clone();
-    assert_eq!(paths(batch_register(twice)), ["instances[2].key"]);
-    let unheld = v1::BatchRegisterRequest { hold: None, ..batch(1) };
-    assert_eq!(paths(batch_register(unheld)), ["hold"]);
+    let mut duplicates = batch(3);
+    duplicates.instances[2] = duplicates.instances[0].clone();
+    assert_eq!(paths(batch_register(duplicates)), ["instances[2].key"]);
+    let without_lease = v1::BatchRegisterRequest { hold: None, ..batch(1) };
+    assert_eq!(paths(batch_register(without_lease)), ["hold"]);
     let mut bad = batch(2);
     bad.instances[1].ports[2].number = 0;
     assert_eq!(paths(batch_register(bad)), ["instances[1].ports[2].number"]);
@@ -297,15 +297,15 @@ fn batch_size_and_unique_keys_are_checked() {
 #[test]
 fn update_ignores_unset_fields() {
     let key = instance().key;
-    let read = update(v1::UpdateRequest {
+    let request = update(v1::UpdateRequest {
         key: key.clone(),
         ..v1::UpdateRequest::default()
     })
     .unwrap();
-    let Command::Update(read) = read.command else {
-        panic!("{read:?}");
+    let Command::Update(command) = request.command else {
+        panic!("{request:?}");
     };
-    assert_eq!((read.status, read.weight, read.version), (None, None, None));
+    assert_eq!((command.status, command.weight, command.version), (None, None, None));
     let bad = v1::UpdateRequest {
         key,
         status: 77,
@@ -341,7 +341,7 @@ fn update_ignores_unset_fields() {
 fn invalid_selectors_are_rejected() {
     use v1::selector::Scope;
     type Change = fn(&mut v1::Selector);
-    fn one(field: &str, op: i32, values: &[&str]) -> Vec<v1::Match> {
+    fn single_match(field: &str, op: i32, values: &[&str]) -> Vec<v1::Match> {
         vec![v1::Match {
             field: field.into(),
             op,
@@ -384,26 +384,44 @@ fn invalid_selectors_are_rejected() {
             "selector.all_namespaces",
         ),
         (|s| s.namespace = "-".into(), "selector.namespace"),
-        (|s| s.matches = one("colour", 1, &["red"]), "selector.matches[0].field"),
         (
-            |s| s.matches = one("metadata.", 1, &["red"]),
+            |s| s.matches = single_match("colour", 1, &["red"]),
             "selector.matches[0].field",
         ),
-        (|s| s.matches = one("zone", 0, &["a"]), "selector.matches[0].op"),
-        (|s| s.matches = one("zone", 4, &["a"]), "selector.matches[0].op"),
-        (|s| s.matches = one("zone", 1, &[]), "selector.matches[0].values"),
-        (|s| s.matches = one("zone", 2, &[]), "selector.matches[0].values"),
-        (|s| s.matches = one("zone", 3, &["a"]), "selector.matches[0].values"),
         (
-            |s| s.matches = one("zone", 1, &["a"; 257]),
+            |s| s.matches = single_match("metadata.", 1, &["red"]),
+            "selector.matches[0].field",
+        ),
+        (
+            |s| s.matches = single_match("zone", 0, &["a"]),
+            "selector.matches[0].op",
+        ),
+        (
+            |s| s.matches = single_match("zone", 4, &["a"]),
+            "selector.matches[0].op",
+        ),
+        (
+            |s| s.matches = single_match("zone", 1, &[]),
             "selector.matches[0].values",
         ),
         (
-            |s| s.matches = one("status", 1, &["UP", "sideways"]),
+            |s| s.matches = single_match("zone", 2, &[]),
+            "selector.matches[0].values",
+        ),
+        (
+            |s| s.matches = single_match("zone", 3, &["a"]),
+            "selector.matches[0].values",
+        ),
+        (
+            |s| s.matches = single_match("zone", 1, &["a"; 257]),
+            "selector.matches[0].values",
+        ),
+        (
+            |s| s.matches = single_match("status", 1, &["UP", "sideways"]),
             "selector.matches[0].values[1]",
         ),
         (
-            |s| s.matches = (0..33).flat_map(|_| one("zone", 3, &[])).collect(),
+            |s| s.matches = (0..33).flat_map(|_| single_match("zone", 3, &[])).collect(),
             "selector.matches",
         ),
     ];
@@ -420,7 +438,7 @@ fn invalid_selectors_are_rejected() {
 }
 
 #[test]
-fn read_options_are_checked() {
+fn read_options_are_validated() {
     let read = |consistency, max_age, min_revision| {
         let read = Some(v1::ReadOptions {
             consistency,
@@ -437,19 +455,19 @@ fn read_options_are_checked() {
     let stale = Consistency::Stale {
         max_age: Some(Duration::from_millis(1_500)),
     };
-    let wanted = ReadOptions {
+    let expected = ReadOptions {
         consistency: stale,
         min_revision: Some(Revision(7)),
     };
-    assert_eq!(read(2, span(1, 500_000_000), 7), Ok(wanted));
+    assert_eq!(read(2, duration(1, 500_000_000), 7), Ok(expected));
     assert_eq!(paths(read(3, None, 0)), ["read.consistency"]);
-    assert_eq!(paths(read(1, span(1, 0), 0)), ["read.max_age"]);
-    assert_eq!(paths(read(2, span(-1, 0), 0)), ["read.max_age"]);
+    assert_eq!(paths(read(1, duration(1, 0), 0)), ["read.max_age"]);
+    assert_eq!(paths(read(2, duration(-1, 0), 0)), ["read.max_age"]);
     assert_eq!(paths(read(2, None, -1)), ["read.min_revision"]);
 }
 
 #[test]
-fn page_size_and_token_are_checked() {
+fn page_size_and_token_are_validated() {
     use crate::wire::page_token::{PageToken, request_hash};
     let request = |page_size, page_token: &str, serving| v1::ListRequest {
         selector: Some(v1::Selector { serving, ..selector() }),
@@ -463,10 +481,10 @@ fn page_size_and_token_are_checked() {
         assert_eq!(paths(list(request(size, "", false))), ["page_size"]);
     }
     let (_, first) = list(request(0, "", false)).unwrap();
-    let Command::Register(registered) = register(registration(|_| ()), generated_id).unwrap().command else {
+    let Command::Register(command) = register(registration(|_| ()), generated_id).unwrap().command else {
         panic!("not a Register");
     };
-    let key = registered.instance.key;
+    let key = command.instance.key;
     let token = |after, request_hash| {
         PageToken {
             cluster_id: crate::model::ClusterId::new(1).unwrap(),
@@ -491,7 +509,7 @@ fn page_size_and_token_are_checked() {
 }
 
 #[test]
-fn lease_ids_and_ttls_are_checked() {
+fn lease_ids_and_ttls_are_validated() {
     let grant = |lease_id, ttl| {
         write(WriteRequest::GrantLease(v1::GrantLeaseRequest {
             lease_id,
@@ -501,18 +519,24 @@ fn lease_ids_and_ttls_are_checked() {
         .map(|request| request.command)
     };
     let ttl = Ttl::from_ms(5_000).unwrap();
-    assert_eq!(grant(0, span(5, 0)), Ok(Command::GrantLease { lease_id: None, ttl }));
-    let own = LeaseId::FIRST_CALLER_CHOSEN;
     assert_eq!(
-        grant(own.as_i64(), span(5, 0)),
+        grant(0, duration(5, 0)),
+        Ok(Command::GrantLease { lease_id: None, ttl })
+    );
+    let chosen_id = LeaseId::FIRST_CALLER_CHOSEN;
+    assert_eq!(
+        grant(chosen_id.as_i64(), duration(5, 0)),
         Ok(Command::GrantLease {
-            lease_id: Some(own),
+            lease_id: Some(chosen_id),
             ttl
         })
     );
     assert_eq!(paths(grant(1, None)), ["lease_id", "ttl"]);
-    assert_eq!(paths(grant(own.as_i64() - 1, span(0, 0))), ["lease_id", "ttl"]);
-    assert_eq!(paths(grant(-1, span(86_401, 0))), ["lease_id", "ttl"]);
+    assert_eq!(
+        paths(grant(chosen_id.as_i64() - 1, duration(0, 0))),
+        ["lease_id", "ttl"]
+    );
+    assert_eq!(paths(grant(-1, duration(86_401, 0))), ["lease_id", "ttl"]);
     assert_eq!(
         paths(write(WriteRequest::RevokeLease(Default::default()))),
         ["lease_id"]
@@ -528,14 +552,14 @@ fn lease_ids_and_ttls_are_checked() {
 
 #[test]
 fn invalid_lease_id_does_not_affect_others() {
-    let read = renew(v1::RenewRequest {
+    let parsed = renew(v1::RenewRequest {
         seq: -7,
         lease_ids: vec![3, -1, 0, 3],
     })
     .unwrap();
-    assert_eq!(read.seq, -7);
-    assert_eq!(read.lease_ids, [Some(LeaseId(3)), None, None, Some(LeaseId(3))]);
-    assert_eq!(read.requested_ids, [3, -1, 0, 3]);
+    assert_eq!(parsed.seq, -7);
+    assert_eq!(parsed.lease_ids, [Some(LeaseId(3)), None, None, Some(LeaseId(3))]);
+    assert_eq!(parsed.requested_ids, [3, -1, 0, 3]);
     assert!(
         renew(v1::RenewRequest {
             seq: 0,
@@ -559,17 +583,17 @@ fn watch_defaults_and_limits_are_applied() {
         selector: Some(selector()),
         ..v1::WatchRequest::default()
     };
-    let read = watch(request(), &Path::Root).unwrap();
-    assert_eq!(read.start, WatchStart::Snapshot);
+    let parsed = watch(request(), &Path::Root).unwrap();
+    assert_eq!(parsed.start, WatchStart::Snapshot);
     assert_eq!(
-        (read.progress_interval, read.max_age),
+        (parsed.progress_interval, parsed.max_age),
         (PROGRESS_DEFAULT, Some(MAX_AGE_DEFAULT))
     );
-    let for_ever = v1::WatchRequest {
-        max_age: span(0, 0),
+    let unlimited_age = v1::WatchRequest {
+        max_age: duration(0, 0),
         ..request()
     };
-    assert_eq!(watch(for_ever, &Path::Root).unwrap().max_age, None);
+    assert_eq!(watch(unlimited_age, &Path::Root).unwrap().max_age, None);
     let position = |cluster_id: &str, revision| {
         Some(Start::After(v1::Position {
             cluster_id: cluster_id.into(),
@@ -589,11 +613,11 @@ fn watch_defaults_and_limits_are_applied() {
         );
     }
     for (progress_interval, max_age, path) in [
-        (span(0, 99_000_000), None, "progress_interval"),
-        (span(3_601, 0), None, "progress_interval"),
-        (span(-1, 0), None, "progress_interval"),
-        (None, span(0, 999_999_999), "max_age"),
-        (None, span(0, -1), "max_age"),
+        (duration(0, 99_000_000), None, "progress_interval"),
+        (duration(3_601, 0), None, "progress_interval"),
+        (duration(-1, 0), None, "progress_interval"),
+        (None, duration(0, 999_999_999), "max_age"),
+        (None, duration(0, -1), "max_age"),
     ] {
         assert_eq!(
             paths(watch(
@@ -612,9 +636,9 @@ fn watch_defaults_and_limits_are_applied() {
 #[test]
 fn invalid_watch_is_rejected_with_its_id() {
     use v1::watch_many_request::Request;
-    let many = |request| watch_many(v1::WatchManyRequest { request });
-    assert_eq!(paths(many(None)), ["request"]);
-    let create = |watch_id, watch| many(Some(Request::Create(v1::CreateWatch { watch_id, watch }))).unwrap();
+    let parse = |request| watch_many(v1::WatchManyRequest { request });
+    assert_eq!(paths(parse(None)), ["request"]);
+    let create = |watch_id, watch| parse(Some(Request::Create(v1::CreateWatch { watch_id, watch }))).unwrap();
     let WatchMany::Create { watch_id: 4, watch } = create(4, Some(v1::WatchRequest::default())) else {
         panic!()
     };
@@ -630,21 +654,21 @@ fn invalid_watch_is_rejected_with_its_id() {
 }
 
 #[test]
-fn attempts_of_one_call_get_same_ids() {
-    let unnamed = |request_id: &str| {
+fn retries_get_same_instance_ids() {
+    let without_id = |request_id: &str| {
         registration(|request| {
             request.instance.as_mut().unwrap().key.as_mut().unwrap().id = String::new();
             request.request_id = request_id.into();
         })
     };
-    let first = register(unnamed("r1"), generated_id).unwrap();
-    assert_eq!(register(unnamed("r1"), generated_id).unwrap(), first);
-    assert_ne!(register(unnamed("r2"), generated_id).unwrap().command, first.command);
+    let first = register(without_id("r1"), generated_id).unwrap();
+    assert_eq!(register(without_id("r1"), generated_id).unwrap(), first);
+    assert_ne!(register(without_id("r2"), generated_id).unwrap().command, first.command);
     assert_eq!(first.id, Some(RequestId::of("r1")));
-    assert_eq!(register(unnamed(""), generated_id).unwrap().id, None);
+    assert_eq!(register(without_id(""), generated_id).unwrap().id, None);
 
     let batch = v1::BatchRegisterRequest {
-        instances: vec![unnamed("").instance.unwrap(); 2],
+        instances: vec![without_id("").instance.unwrap(); 2],
         hold: Some(v1::batch_register_request::Hold::Permanent(true)),
         request_id: "r1".into(),
     };

@@ -6,7 +6,7 @@ use crate::{
     model::{Position, Selector},
     wire::{
         FieldErrors,
-        field::{Fields, Path},
+        field::{Path, Validator},
         v1,
     },
 };
@@ -19,8 +19,8 @@ pub const PROGRESS_MIN: Duration = Duration::from_millis(100);
 pub const PROGRESS_MAX: Duration = Duration::from_secs(3_600);
 /// The default for the maximum age of a watch's view.
 pub const MAX_AGE_DEFAULT: Duration = Duration::from_secs(10);
-/// The minimum that a client can set as the maximum age. Nodes request a read index about every 500 ms, so a lower
-/// limit would terminate watches on healthy nodes.
+/// The lowest allowed `max_age`. Nodes request a read index about every 500 ms, so a lower limit would terminate
+/// watches on healthy nodes.
 pub const MAX_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// The start of a watch.
@@ -30,7 +30,7 @@ pub enum WatchStart {
     Snapshot,
     /// The changes after a position. If they aren't available, the watch is reset with a snapshot.
     After(Position),
-    /// The next change.
+    /// Future changes only, without a snapshot.
     Now,
 }
 
@@ -48,11 +48,8 @@ pub struct Watch {
 }
 
 /// Parses a Watch request. `path` is its path in the request: [`Path::Root`], or `create.watch` in a WatchMany.
-///
-/// # Errors
-/// Lists all violations.
 pub fn watch(request: v1::WatchRequest, path: &Path<'_>) -> Result<Watch, FieldErrors> {
-    Fields::check(|fields| fields.watch(path, request))
+    Validator::run(|validator| validator.watch(path, request))
 }
 
 /// A request on a WatchMany stream.
@@ -72,10 +69,8 @@ pub enum WatchMany {
     },
 }
 
-/// Parses a request on a WatchMany stream.
-///
-/// # Errors
-/// The request contains no known action. The error belongs to no single watch, so it terminates the stream.
+/// Parses a request on a WatchMany stream. A request that is neither create nor cancel belongs to no watch, so its
+/// error closes the whole stream.
 pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldErrors> {
     use v1::watch_many_request::Request;
     let root = Path::Root;
@@ -90,7 +85,7 @@ pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldError
             let watch = match create.watch {
                 _ if create.watch_id <= 0 => {
                     let path = root.field("create");
-                    Err(FieldErrors::one(&path.field("watch_id"), "must be 1 or more"))
+                    Err(FieldErrors::one(&path.field("watch_id"), "must be positive"))
                 }
                 None => Err(FieldErrors::one(&path, "must be set")),
                 Some(request) => watch(request, &path),
@@ -103,7 +98,7 @@ pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldError
     }
 }
 
-impl Fields {
+impl Validator {
     fn watch(&mut self, path: &Path<'_>, request: v1::WatchRequest) -> Option<Watch> {
         use v1::watch_request::Start;
         let selector = self.selector(&path.field("selector"), request.selector);
@@ -139,7 +134,7 @@ impl Fields {
         match self.duration(path, value)?.unwrap_or(MAX_AGE_DEFAULT) {
             Duration::ZERO => Some(None),
             age if age >= MAX_AGE_MIN => Some(Some(age)),
-            _ => self.reject(path, "must be 0 s (no limit), or 1 s or more"),
+            _ => self.reject(path, "must be 0 s (no limit) or at least 1 s"),
         }
     }
 }

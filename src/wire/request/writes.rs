@@ -1,9 +1,8 @@
 //! Writes: the requests that change the registry.
 //!
-//! The log contains a write as the API's own request message. The node that receives a request checks it and encodes it
-//! once ([`Write::new`]). All other nodes read these bytes with the same functions ([`Write::decode`]), so they arrive
-//! at the same command. The defaults that these functions fill in are therefore part of the log's
-//! [format](crate::wire::FORMAT).
+//! The log stores each write as its API request message. The receiving node validates and encodes the request once
+//! ([`Write::new`]). All other nodes decode it with the same functions ([`Write::decode`]), so they get the same
+//! command. The defaults that these functions fill in are therefore part of the log's [format](crate::wire::FORMAT).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +18,7 @@ use crate::{
     registry::{BatchRegister, Command, Deregister, Format, Register, Request, Update},
     wire::{
         DecodeError, FieldErrors, decode_known,
-        field::{Fields, Path},
+        field::{Path, Validator},
         internal,
         settings::{format_from_proto, format_to_proto},
         v1,
@@ -27,35 +26,32 @@ use crate::{
 };
 
 /// The encoded size of a request id and a checksum.
-const IDENTITY_BYTES: usize = 18 + 5;
+const DEDUP_FIELDS_BYTES: usize = 18 + 5;
 
 /// A valid write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The write as the state machine runs it. It is boxed because it passes through several futures and queues.
+    /// The decoded write, for the state machine. Boxed because it passes through several futures and queues.
     pub request: Box<Request>,
     /// The write as it is forwarded, logged and replicated: an encoded `roster.internal.v1.Command`.
     pub encoded: Bytes,
 }
 
 impl Write {
-    /// Checks a client's request. An instance without an id gets one that is derived from the `request_id`, so that all
-    /// attempts name the same instance. Without a `request_id`, it gets `random_id`.
-    ///
-    /// # Errors
-    /// Lists all violations.
+    /// Validates a client's request. An instance without an id gets one that is derived from the `request_id`, so that
+    /// all attempts register the same instance. Without a `request_id`, `random_id` generates the id.
     pub fn new(mut message: WriteRequest, mut random_id: impl FnMut() -> InstanceId) -> Result<Self, FieldErrors> {
-        Fields::check(|fields| {
+        Validator::run(|validator| {
             let id = message.take_request_id();
-            let id = fields.text(&Path::Root.field("request_id"), id, REQUEST_ID_MAX_BYTES);
+            let id = validator.text(&Path::Root.field("request_id"), id, REQUEST_ID_MAX_BYTES);
             let id = id.filter(|id| !id.is_empty()).map(|id| RequestId::of(&id));
             for (index, instance) in message.instances().iter_mut().enumerate().take(BATCH_MAX) {
                 if let Some(key) = instance.key.as_mut().filter(|key| key.id.is_empty()) {
-                    key.id = id.map_or_else(|| random_id().to_string(), |id| id.derived_name(index));
+                    key.id = id.map_or_else(|| random_id().to_string(), |id| id.derive_instance_id(index));
                 }
             }
             let (encoded, checksum) = encode(&message, id);
-            let command = fields.command(message)?;
+            let command = validator.command(message)?;
             let request = Box::new(Request { id, checksum, command });
             Some(Self { request, encoded })
         })
@@ -70,9 +66,6 @@ impl Write {
     }
 
     /// Decodes a write that another node has validated.
-    ///
-    /// # Errors
-    /// The bytes are malformed, or the model can't represent a value.
     pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
         let request = Box::new(decode_request(encoded.clone())?);
         Ok(Self { request, encoded })
@@ -86,29 +79,29 @@ pub(crate) fn decode_request(encoded: Bytes) -> Result<Request, DecodeError> {
         request_id,
         request_checksum: checksum,
     } = decode_known(encoded)?;
-    Ok(Fields::check_stored(|fields| {
-        let id = fields.request_id(&Path::Root.field("request_id"), &request_id)?;
-        let message = fields.required(&Path::Root.field("request"), request)?;
-        let command = fields.command(message)?;
+    Ok(Validator::run_stored(|validator| {
+        let id = validator.request_id(&Path::Root.field("request_id"), &request_id)?;
+        let message = validator.required(&Path::Root.field("request"), request)?;
+        let command = validator.command(message)?;
         Some(Request { id, checksum, command })
     })?)
 }
 
 /// Encodes a `Command`, and returns it with the checksum of its request.
 fn encode(message: &WriteRequest, id: Option<RequestId>) -> (Bytes, u32) {
-    let mut encoded = Vec::with_capacity(message.encoded_len() + IDENTITY_BYTES);
+    let mut encoded = Vec::with_capacity(message.encoded_len() + DEDUP_FIELDS_BYTES);
     message.encode(&mut encoded);
     let Some(RequestId(id)) = id else {
         return (encoded.into(), 0);
     };
     // Protobuf merges concatenated messages.
-    let identity = internal::Command {
+    let dedup_fields = internal::Command {
         request: None,
         request_id: Bytes::copy_from_slice(&id),
         request_checksum: crc32c::crc32c(&encoded),
     };
-    identity.encode(&mut encoded).expect("a vector grows as needed");
-    (encoded.into(), identity.request_checksum)
+    dedup_fields.encode(&mut encoded).expect("writing to a Vec cannot fail");
+    (encoded.into(), dedup_fields.request_checksum)
 }
 
 impl WriteRequest {
@@ -135,7 +128,7 @@ impl WriteRequest {
     }
 }
 
-impl Fields {
+impl Validator {
     fn command(&mut self, message: WriteRequest) -> Option<Command> {
         match message {
             WriteRequest::Register(request) => self.register(request).map(Command::Register),
@@ -180,7 +173,7 @@ impl Fields {
                 let ttl = self.ttl(&Path::Root.field("own_lease").field("ttl"), ttl);
                 ttl.map(|ttl| Hold::Own { ttl })
             }
-            Some(Proto::LeaseId(id)) => self.shared(id),
+            Some(Proto::LeaseId(id)) => self.shared_lease(id),
             Some(Proto::Permanent(permanent)) => self.permanent(permanent),
         };
         let expected = self.expected_mod_revision(expected_mod_revision);
@@ -194,18 +187,18 @@ impl Fields {
     fn batch_register(&mut self, request: v1::BatchRegisterRequest) -> Option<BatchRegister> {
         use v1::batch_register_request::Hold as Proto;
         let v1::BatchRegisterRequest {
-            instances: sent,
+            instances: messages,
             hold,
             request_id: _,
         } = request;
         let path = Path::Root.field("instances");
-        if sent.is_empty() {
+        if messages.is_empty() {
             self.reject::<()>(&path, "must not be empty");
         }
-        self.at_most(&path, sent.len(), BATCH_MAX)?;
-        let mut instances = Vec::with_capacity(sent.len());
+        self.max_len(&path, messages.len(), BATCH_MAX)?;
+        let mut instances = Vec::with_capacity(messages.len());
         let mut seen = BTreeMap::new();
-        for (index, instance) in sent.into_iter().enumerate() {
+        for (index, instance) in messages.into_iter().enumerate() {
             let path = path.item(index);
             let Some(spec) = self.spec(&path, instance) else {
                 continue;
@@ -213,12 +206,15 @@ impl Fields {
             if self.enforces_limits()
                 && let Some(first) = seen.insert(spec.key.clone(), index)
             {
-                self.reject::<()>(&path.field("key"), format_args!("is also that of instances[{first}]"));
+                self.reject::<()>(
+                    &path.field("key"),
+                    format_args!("duplicates the key of instances[{first}]"),
+                );
             }
             instances.push(spec);
         }
         let hold = match hold {
-            Some(Proto::LeaseId(id)) => self.shared(id),
+            Some(Proto::LeaseId(id)) => self.shared_lease(id),
             Some(Proto::Permanent(permanent)) => self.permanent(permanent),
             None => self.reject(&Path::Root.field("hold"), "must be lease_id or permanent"),
         };
@@ -303,7 +299,7 @@ impl Fields {
         Some(Command::GrantLease { lease_id, ttl })
     }
 
-    /// Reads the hash of a request id, which has 16 bytes or none.
+    /// Decodes the hash of a request id, which is either empty or 16 bytes long.
     pub(crate) fn request_id(&mut self, path: &Path<'_>, bytes: &[u8]) -> Option<Option<RequestId>> {
         match bytes.try_into() {
             Ok(bytes) => Some(Some(RequestId(bytes))),
@@ -312,7 +308,7 @@ impl Fields {
         }
     }
 
-    fn shared(&mut self, id: i64) -> Option<Hold> {
+    fn shared_lease(&mut self, id: i64) -> Option<Hold> {
         let lease_id = self.lease_id(&Path::Root.field("lease_id"), id)?;
         Some(Hold::Shared { lease_id })
     }
@@ -328,9 +324,9 @@ impl Fields {
     }
 
     fn metadata_keys(&mut self, path: &Path<'_>, keys: Vec<String>) -> Option<BTreeSet<String>> {
-        self.at_most(path, keys.len(), METADATA_MAX)?;
+        self.max_len(path, keys.len(), METADATA_MAX)?;
         for key in &keys {
-            self.check_metadata_key(path, key);
+            self.validate_metadata_key(path, key);
         }
         Some(keys.into_iter().collect())
     }

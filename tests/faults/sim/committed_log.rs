@@ -90,7 +90,7 @@ fn content_hash(state: &State) -> Vec<u8> {
     Sha256::digest(&content).to_vec()
 }
 
-/// Returns whether a log record contains a client's command. Blank records, bare stamps and renewals don't.
+/// Returns whether a log record contains a client's command. Blank records, tick entries and renewals don't.
 pub(super) fn has_command(record: &[u8]) -> bool {
     let payload = LogRecord::decode(record).map(|record| record.payload);
     matches!(payload, Ok(Some(LogPayload::Entry(entry))) if !entry.commands.is_empty())

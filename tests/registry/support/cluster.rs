@@ -2,14 +2,14 @@
 //! that acknowledges or doesn't, entries in flight, and two replicas that apply them. Time is simulated, too.
 //!
 //! The leader does what the real proposer does. It steps the clock every 100 ms, and for each entry after it has
-//! collected the last renewal. It proposes a bare stamp when one is due. It proposes nothing if it hasn't heard from a
+//! collected the last renewal. It proposes a tick entry when one is due. It proposes nothing if it hasn't heard from a
 //! quorum within the election timeout. At every expiry, the simulation checks that no acknowledged renewal was sent
 //! less than one TTL before.
 
 use std::{collections::BTreeMap, collections::VecDeque, time::Duration};
 
 use roster::{
-    lease_clock::{BareStampSchedule, LeaseClock},
+    lease_clock::{LeaseClock, TickSchedule},
     model::{InstanceKey, LeaseId, LeaseTime, Ttl},
     registry::{
         Applied, Command, Entry, InvalidSnapshot, Outcome, Registry, Rejection, RemoveReason, RenewalOutcome, State,
@@ -25,7 +25,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_millis(450);
 struct Leader {
     name: String,
     clock: LeaseClock,
-    bare: BareStampSchedule,
+    ticks: TickSchedule,
     stepped: Duration,
 }
 
@@ -142,7 +142,7 @@ impl Cluster {
         self.leader = Some(Leader {
             name: name.to_owned(),
             clock: LeaseClock::begin(base, self.now),
-            bare: BareStampSchedule::new(),
+            ticks: TickSchedule::new(),
             stepped: self.now,
         });
         let committed = if carried > 0 {
@@ -285,17 +285,17 @@ impl Cluster {
             .is_some_and(|first| now >= *first + self.batching_window);
         let next_deadline = self.registry.next_deadline();
         let reading = leader.clock.reading();
-        let bare = leader
-            .bare
+        let tick_due = leader
+            .ticks
             .is_due(now, reading, next_deadline, !self.in_flight.is_empty());
-        if self.commands.is_empty() && !waited && !bare {
+        if self.commands.is_empty() && !waited && !tick_due {
             return;
         }
         // The stamp must be taken after the last renewal was collected.
         let sent = std::mem::take(&mut self.renewals);
         let commands = std::mem::take(&mut self.commands);
         let stamp = leader.clock.step(now, ack);
-        leader.bare.stamped(now, stamp);
+        leader.ticks.record_proposal(now, stamp);
         if self.batching_window > Duration::ZERO && !sent.is_empty() {
             let first = sent.values().min().copied().unwrap_or_default();
             let waited = seconds(now - first);

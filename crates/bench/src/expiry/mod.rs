@@ -21,27 +21,28 @@ use crate::{
     Failure, Session,
     backend::{Backend, Connection as _, ExpiryMessage, Lease, Responses},
     clients::{ClientCore, NodeConnections, Renewer, Writer},
-    measure::{Fact, Gaps, LiveCounters, OperationStats, Pace, Report, Schedule, Tally, micros, run_client, time},
+    measure::{
+        Fact, GapTracker, LiveCounters, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
+    },
     options::{CommonArgs, TTL_MAX, parse_delay, parse_leases, parse_tasks, parse_ttl, usage_error},
     run::{Bench, TaskResults},
 };
 
 /// The number of concurrent registrations during setup.
 const CONCURRENT_REGISTRATIONS: usize = 128;
-/// The shortest TTL that leaves time to measure the other clients before the leases expire.
+/// The shortest TTL that leaves time to measure a baseline for the background clients before the leases expire.
 const TTL_MIN: Duration = Duration::from_secs(2);
-/// The time that the leases of the other clients live beyond the expiry. It must cover the registration of all
-/// instances.
+/// Extra TTL for the background clients' leases. It must cover the time needed to register all instances.
 const BACKGROUND_TTL_MARGIN: Duration = Duration::from_secs(60 * 60);
 
-/// Lets many leases expire at the same time
+/// Measures expiry latency when many leases expire at once
 ///
-/// Registers instances with their own leases, renews all leases once more at the same time, and watches the instances
-/// disappear. An operation is one removal. Its latency is the time from the lease's deadline (one TTL after the last
+/// Registers instances with one lease each, renews all leases at once to align their deadlines, and watches for the
+/// removals. An operation is one removal. Its latency is the time from the lease's deadline (one TTL after the last
 /// renewal was sent) until the watcher receives the removal.
 ///
-/// Meanwhile, other clients renew and write. Their results are shown separately for the last TTL before the expiry and
-/// for the time after it. The command fails if a lease expires early or not at all.
+/// Meanwhile, background clients send renewals and writes. Their results are reported separately for the periods before
+/// and after the first deadline. The command fails if a lease expires early or not at all.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -57,17 +58,16 @@ pub struct ExpiryBench {
     /// Time after the deadline within which all leases must have expired
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_delay)]
     within: Duration,
-    /// Number of background clients that renew, and of those that write
+    /// Number of background clients of each kind (writers and lease renewers)
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_tasks)]
     clients: usize,
-    /// Total background renewals per second, and writes per second
+    /// Background requests per second of each kind (writes and renewals), across all clients
     #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: u32,
     #[command(flatten)]
     common: CommonArgs,
 }
 
-/// The result of one task.
 enum TaskResult {
     /// The measurements before and after the first deadline.
     Renewals(Box<(Tally, Tally)>),
@@ -81,7 +81,7 @@ impl ExpiryBench {
             return usage_error("--ttl", format!("must be at least {}", format_duration(TTL_MIN)));
         }
         let connections = self.common.connections_for(2 * self.clients);
-        let mut bench = Bench::begin(session, &self.common, connections).await?;
+        let mut bench = Bench::connect(session, &self.common, connections).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }
@@ -111,22 +111,22 @@ impl ExpiryBench {
         Ok(self.report(bench, first_deadline, last_deadline, results))
     }
 
-    /// Registers the instances, and renews their leases until all are registered. Returns the leases by instance
-    /// number.
+    /// Registers the instances, and renews their leases until all are registered. Returns the lease ids in instance
+    /// order.
     async fn register<B: Backend>(&self, bench: &mut Bench<'_, B>) -> Result<Vec<i64>, Failure> {
         let (count, ttl) = (self.leases, self.ttl);
         let (backend, target, service) = (bench.backend(), bench.target.clone(), bench.service(0));
         let work = async move {
             let mut registrations = stream::iter(0..count)
-                .map(|number| {
-                    let mut connection = target.connection(number);
-                    let registration = connection.registration(&service, number.to_string(), None, Lease::Own(ttl));
+                .map(|index| {
+                    let mut connection = target.connection(index);
+                    let registration = connection.registration(&service, index.to_string(), None, Lease::Own(ttl));
                     async move {
                         let lease_id = connection
                             .register(registration)
                             .await
                             .and_then(B::Connection::lease_id);
-                        Ok::<_, Failure>((number, lease_id.map_err(|error| error.failure("register"))?))
+                        Ok::<_, Failure>((index, lease_id.map_err(|error| error.failure("register"))?))
                     }
                 })
                 .buffer_unordered(CONCURRENT_REGISTRATIONS);
@@ -143,14 +143,14 @@ impl ExpiryBench {
                 };
                 match result {
                     Some(result) => {
-                        let (number, id) = result?;
-                        ids[number] = id;
+                        let (index, id) = result?;
+                        ids[index] = id;
                     }
                     None => return Ok(ids),
                 }
             }
         };
-        bench.set_up(&format!("registering instances ({count})"), work).await
+        bench.run_phase(&format!("registering instances ({count})"), work).await
     }
 
     /// Opens a watch, then renews all leases at the same time. Returns the watch and the deadline of each lease.
@@ -176,7 +176,7 @@ impl ExpiryBench {
                 .flat_map(|(sent_at, count)| vec![sent_at + ttl; count]);
             Ok((messages, deadlines.collect()))
         };
-        bench.set_up("renewing all leases", work).await
+        bench.run_phase("renewing all leases", work).await
     }
 
     fn spawn_background_clients(
@@ -186,22 +186,22 @@ impl ExpiryBench {
         schedule: &Arc<Schedule>,
         tasks: &mut JoinSet<TaskResult>,
     ) {
-        let connections: Arc<[_]> = (0..bench.target.connections())
+        let connections: Arc<[_]> = (0..bench.target.connection_count())
             .map(|index| bench.target.connection(index))
             .collect();
-        let gaps = Arc::new(Gaps::new());
-        for number in 0..self.clients {
-            let core = |lease_id: i64, number: usize| ClientCore {
-                connections: NodeConnections::starting_at(connections.clone(), number),
-                pace: Pace::for_task(number, self.clients, Some(self.rate), schedule.started_at()),
+        let gaps = Arc::new(GapTracker::new());
+        for index in 0..self.clients {
+            let core = |lease_id: i64, index: usize| ClientCore {
+                connections: NodeConnections::starting_at(connections.clone(), index),
+                pacer: Pacer::for_task(index, self.clients, Some(self.rate), schedule.started_at()),
                 lease_id,
                 gaps: gaps.clone(),
             };
-            let renewer = Renewer(core(leases[2 * number], number));
+            let renewer = Renewer(core(leases[2 * index], index));
             let writer = Writer {
-                core: core(leases[2 * number + 1], number),
+                core: core(leases[2 * index + 1], index),
                 service: bench.service(1),
-                number,
+                client_id: index,
                 calls: 0,
             };
             let (renewer_schedule, writer_schedule) = (schedule.clone(), schedule.clone());
@@ -228,8 +228,8 @@ impl ExpiryBench {
         for result in results.tasks {
             match result {
                 TaskResult::Removals(result) => removals = *result,
-                TaskResult::Renewals(tallies) => add(&mut renewals, *tallies),
-                TaskResult::Writes(tallies) => add(&mut writes, *tallies),
+                TaskResult::Renewals(tallies) => merge_tallies(&mut renewals, *tallies),
+                TaskResult::Writes(tallies) => merge_tallies(&mut writes, *tallies),
             }
         }
         let mut parameters = Map::new();
@@ -239,7 +239,7 @@ impl ExpiryBench {
         parameters.insert("clients".into(), self.clients.into());
         parameters.insert("rate_per_second".into(), self.rate.into());
         let expiry_duration = results.run_info.duration;
-        let missing = removals.missing();
+        let missing_count = removals.missing_count();
         let last_delay = removals
             .last_removal_at
             .map(|last| last.saturating_duration_since(last_deadline));
@@ -260,33 +260,33 @@ impl ExpiryBench {
         ]
         .map(|(name, tally, duration)| OperationStats { name, tally, duration })
         .into();
-        let last_us = last_delay.map(micros);
-        let line = last_us.map_or_else(String::new, |us| {
+        let last_delay_us = last_delay.map(micros);
+        let line = last_delay_us.map_or_else(String::new, |us| {
             format!("the last lease expired {} after the last deadline", time(us))
         });
         let counts = format!(
-            "expired early {}, not expired {missing}; resets {}",
-            removals.early, removals.resets
+            "expired early {}, not expired {missing_count}; resets {}",
+            removals.early_count, removals.resets
         );
         report.facts = vec![
-            Fact::new("early", removals.early, counts),
-            Fact::new("missing", missing, ""),
+            Fact::new("early", removals.early_count, counts),
+            Fact::new("missing", missing_count, ""),
             Fact::new("resets", removals.resets, ""),
-            Fact::new("last_gone_after_us", last_us, line),
+            Fact::new("last_gone_after_us", last_delay_us, line),
         ];
-        if removals.early > 0 {
-            report.violation = Some(format!("{} leases expired early", removals.early));
-        } else if missing > 0 && !interrupted {
+        if removals.early_count > 0 {
+            report.violation = Some(format!("{} leases expired early", removals.early_count));
+        } else if missing_count > 0 && !interrupted {
             let within = format_duration(self.within);
             report.violation = Some(format!(
-                "{missing} leases had not expired {within} after their deadline"
+                "{missing_count} leases had not expired {within} after their deadline"
             ));
         }
         report
     }
 }
 
-fn add(total: &mut (Tally, Tally), tallies: (Tally, Tally)) {
+fn merge_tallies(total: &mut (Tally, Tally), tallies: (Tally, Tally)) {
     total.0.merge(tallies.0);
     total.1.merge(tallies.1);
 }
@@ -297,7 +297,7 @@ async fn renew(backend: &impl Backend, ids: &[i64]) -> Result<(), Failure> {
         let failures = chunk.len() - backend.renew(chunk).await?;
         if failures > 0 {
             return Err(Failure::Failed(format!(
-                "cannot renew {failures} leases during the setup: increase --ttl"
+                "cannot renew {failures} leases during setup: increase --ttl"
             )));
         }
     }

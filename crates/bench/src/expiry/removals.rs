@@ -1,4 +1,4 @@
-//! Records which instances a watcher saw expire, and how late.
+//! Tracks the removal of expired instances and measures the expiry latency.
 
 use std::{sync::Arc, time::Instant};
 
@@ -9,20 +9,19 @@ use crate::{
     measure::{CallError, LiveCounters, Schedule, Tally},
 };
 
-/// The expired leases, as seen through the removal of their instances.
+/// Tracks lease expiry by watching for the removal of each lease's instance.
 #[derive(Debug)]
 pub(super) struct Removals {
-    /// The deadline of each lease, by instance number.
+    /// The deadline of each lease, by instance index.
     deadlines: Vec<Instant>,
     is_removed: Vec<bool>,
-    /// The instances in the current snapshot, after a reset.
+    /// Whether each instance has appeared in the snapshot being received. `None` outside a snapshot.
     snapshot: Option<Vec<bool>>,
-    /// The lateness of the removals that weren't early, and the errors.
+    /// The delays from deadline to removal, and any errors. Early removals are excluded.
     pub(super) tally: Tally,
-    pub(super) early: u64,
+    pub(super) early_count: u64,
     /// The number of snapshots that the watcher received because it was too slow.
     pub(super) resets: u64,
-    /// The time of the latest removal.
     pub(super) last_removal_at: Option<Instant>,
 }
 
@@ -33,14 +32,14 @@ impl Removals {
             deadlines,
             snapshot: None,
             tally: Tally::new(),
-            early: 0,
+            early_count: 0,
             resets: 0,
             last_removal_at: None,
         }
     }
 
     /// Returns the number of leases that haven't expired.
-    pub(super) fn missing(&self) -> u64 {
+    pub(super) fn missing_count(&self) -> u64 {
         self.is_removed.iter().filter(|&&is_removed| !is_removed).count() as u64
     }
 
@@ -76,20 +75,20 @@ impl Removals {
         self
     }
 
-    /// Processes a message, and returns the number of instances that it shows as newly removed.
+    /// Processes a message, and returns the number of newly removed instances.
     fn on_message(&mut self, message: &ExpiryMessage, now: Instant) -> usize {
         match &message.kind {
             WatchKind::Changes => message
                 .changes
                 .iter()
-                .filter(|&&expired| self.on_change(expired, now))
+                .filter(|&&expired_index| self.on_change(expired_index, now))
                 .count(),
             WatchKind::Snapshot => {
                 let count = self.is_removed.len();
-                let present = self.snapshot.get_or_insert_with(|| vec![false; count]);
-                for &number in message.changes.iter().flatten() {
-                    if let Some(present) = present.get_mut(number) {
-                        *present = true;
+                let in_snapshot = self.snapshot.get_or_insert_with(|| vec![false; count]);
+                for &index in message.changes.iter().flatten() {
+                    if let Some(in_snapshot) = in_snapshot.get_mut(index) {
+                        *in_snapshot = true;
                     }
                 }
                 if message.more { 0 } else { self.finish_snapshot(now) }
@@ -98,35 +97,36 @@ impl Removals {
         }
     }
 
-    /// Completes a snapshot. Instances that it lacks have been removed.
+    /// Completes a snapshot. Instances missing from the snapshot count as removed.
     fn finish_snapshot(&mut self, now: Instant) -> usize {
         self.resets += 1;
-        let present = self.snapshot.take().unwrap_or_default();
-        let absent = (0..self.is_removed.len()).filter(|&number| !self.is_removed[number] && !present[number]);
-        let absent: Vec<usize> = absent.collect();
-        for &number in &absent {
-            self.record_removal(number, now);
+        let in_snapshot = self.snapshot.take().unwrap_or_default();
+        let removed_indexes =
+            (0..self.is_removed.len()).filter(|&index| !self.is_removed[index] && !in_snapshot[index]);
+        let removed_indexes: Vec<usize> = removed_indexes.collect();
+        for &index in &removed_indexes {
+            self.record_removal(index, now);
         }
-        absent.len()
+        removed_indexes.len()
     }
 
     /// Returns whether the change is the first removal of an instance. Other changes count as errors.
-    fn on_change(&mut self, expired: Option<usize>, now: Instant) -> bool {
-        let Some(number) = expired.filter(|&number| self.is_removed.get(number) == Some(&false)) else {
-            let message = "received a change that is not the first expiry of an instance";
+    fn on_change(&mut self, expired_index: Option<usize>, now: Instant) -> bool {
+        let Some(index) = expired_index.filter(|&index| self.is_removed.get(index) == Some(&false)) else {
+            let message = "unexpected change: expected exactly one expiry per instance";
             self.tally.record_error(CallError::new("FOREIGN", message));
             return false;
         };
-        self.record_removal(number, now);
+        self.record_removal(index, now);
         true
     }
 
-    fn record_removal(&mut self, number: usize, now: Instant) {
-        self.is_removed[number] = true;
+    fn record_removal(&mut self, index: usize, now: Instant) {
+        self.is_removed[index] = true;
         self.last_removal_at = Some(now);
-        match now.checked_duration_since(self.deadlines[number]) {
+        match now.checked_duration_since(self.deadlines[index]) {
             Some(lag) => self.tally.record(1, lag),
-            None => self.early += 1,
+            None => self.early_count += 1,
         }
     }
 }
@@ -137,20 +137,20 @@ mod tests {
 
     use super::*;
 
-    fn removal(number: Option<usize>) -> ExpiryMessage {
+    fn removal(index: Option<usize>) -> ExpiryMessage {
         ExpiryMessage {
             watch_id: 0,
             kind: WatchKind::Changes,
-            changes: vec![number],
+            changes: vec![index],
             more: false,
         }
     }
 
-    fn snapshot(number: usize, more: bool) -> ExpiryMessage {
+    fn snapshot(index: usize, more: bool) -> ExpiryMessage {
         ExpiryMessage {
             kind: WatchKind::Snapshot,
             more,
-            ..removal(Some(number))
+            ..removal(Some(index))
         }
     }
 
@@ -158,17 +158,14 @@ mod tests {
     fn early_removals_are_counted_separately() {
         let deadline = Instant::now() + Duration::from_secs(10);
         let mut removals = Removals::new(vec![deadline; 3]);
-        let expired = |number| removal(Some(number));
-        assert_eq!(
-            removals.on_message(&expired(0), deadline + Duration::from_millis(40)),
-            1
-        );
-        assert_eq!(removals.on_message(&expired(2), deadline - Duration::from_millis(1)), 1);
-        let second = removals.on_message(&expired(0), deadline + Duration::from_millis(50));
-        let unknown = removals.on_message(&expired(3), deadline);
+        let expiry = |index| removal(Some(index));
+        assert_eq!(removals.on_message(&expiry(0), deadline + Duration::from_millis(40)), 1);
+        assert_eq!(removals.on_message(&expiry(2), deadline - Duration::from_millis(1)), 1);
+        let duplicate = removals.on_message(&expiry(0), deadline + Duration::from_millis(50));
+        let unknown_instance = removals.on_message(&expiry(3), deadline);
         let other_change = removals.on_message(&removal(None), deadline);
-        assert_eq!((second, unknown, other_change), (0, 0, 0));
-        assert_eq!((removals.early, removals.missing()), (1, 1));
+        assert_eq!((duplicate, unknown_instance, other_change), (0, 0, 0));
+        assert_eq!((removals.early_count, removals.missing_count()), (1, 1));
         assert_eq!((removals.tally.operations, removals.tally.errors.total()), (1, 3));
         assert!((39_900..=40_100).contains(&removals.tally.latency_us.max()));
     }
@@ -186,8 +183,8 @@ mod tests {
         assert_eq!(
             removals.on_message(&snapshot(2, false), deadline),
             1,
-            "the snapshot lacks 1"
+            "instance 1 is missing from the snapshot"
         );
-        assert_eq!((removals.resets, removals.missing()), (1, 2));
+        assert_eq!((removals.resets, removals.missing_count()), (1, 2));
     }
 }

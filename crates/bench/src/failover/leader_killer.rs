@@ -1,4 +1,4 @@
-//! Kills one leader after another, and measures the gaps in the acknowledgements.
+//! Repeatedly kills the leader and measures how long writes and renewals go unacknowledged.
 
 use std::{
     sync::Arc,
@@ -11,18 +11,17 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::{
     Failure,
     backend::{Backend, Member},
-    measure::{Gaps, Schedule},
+    measure::{GapTracker, Schedule},
     target::members,
 };
 
-/// The maximum time until the cluster is healthy before a kill, and until it acknowledges calls again after one.
+/// The maximum time to wait for the cluster to become healthy, both before and after the leader is killed.
 pub(super) const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval at which the cluster is checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum age of the latest acknowledgement for the cluster to count as available.
-const ACKNOWLEDGEMENT_AGE_MAX: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The cluster counts as available if the last acknowledgement is no older than this.
+const ACK_AGE_MAX: Duration = Duration::from_millis(250);
 
-/// The result of one kill.
+/// The result of one failover.
 #[derive(Clone, Debug)]
 pub(super) struct Round {
     pub(super) leader: String,
@@ -32,18 +31,18 @@ pub(super) struct Round {
 
 /// The task that kills the leaders.
 pub(super) struct LeaderKiller<B> {
-    /// The number of kills.
+    /// The number of times to kill the leader.
     pub(super) rounds: usize,
     /// The time to wait before and after each kill.
-    pub(super) settle: Duration,
+    pub(super) settle_time: Duration,
     /// The command that kills the leader. If `None`, the leader's process is sent SIGKILL.
     pub(super) command: Option<String>,
     /// The process ids of the nodes, in the order of the endpoints.
-    pub(super) processes: Vec<u32>,
+    pub(super) pids: Vec<u32>,
     pub(super) backend: B,
     pub(super) schedule: Arc<Schedule>,
-    pub(super) writes: Arc<Gaps>,
-    pub(super) renewals: Arc<Gaps>,
+    pub(super) write_gaps: Arc<GapTracker>,
+    pub(super) renewal_gaps: Arc<GapTracker>,
 }
 
 impl<B: Backend> LeaderKiller<B> {
@@ -52,7 +51,7 @@ impl<B: Backend> LeaderKiller<B> {
         let mut rounds = Vec::new();
         let mut failure = None;
         while rounds.len() < self.rounds && self.schedule.is_running() {
-            match self.round().await {
+            match self.run_round().await {
                 Ok(Some(round)) => rounds.push(round),
                 // The run was interrupted.
                 Ok(None) => break,
@@ -66,43 +65,41 @@ impl<B: Backend> LeaderKiller<B> {
         (rounds, failure)
     }
 
-    async fn round(&self) -> Result<Option<Round>, Failure> {
+    async fn run_round(&self) -> Result<Option<Round>, Failure> {
         let Some((index, leader)) = self.wait_until_healthy().await? else {
             return Ok(None);
         };
-        self.schedule.wait_until(Instant::now() + self.settle).await;
+        self.schedule.wait_until(Instant::now() + self.settle_time).await;
         if !self.schedule.is_running() {
             return Ok(None);
         }
-        self.writes.reset();
-        self.renewals.reset();
+        self.write_gaps.reset();
+        self.renewal_gaps.reset();
         self.kill(index, &leader).await?;
-        self.schedule.wait_until(Instant::now() + self.settle).await;
+        self.schedule.wait_until(Instant::now() + self.settle_time).await;
         let deadline = Instant::now() + HEALTHY_TIMEOUT;
-        while self.writes.since_last_ack() > ACKNOWLEDGEMENT_AGE_MAX
-            || self.renewals.since_last_ack() > ACKNOWLEDGEMENT_AGE_MAX
-        {
+        while self.write_gaps.since_last_ack() > ACK_AGE_MAX || self.renewal_gaps.since_last_ack() > ACK_AGE_MAX {
             if !self.schedule.is_running() {
                 return Ok(None);
             }
             if Instant::now() > deadline {
                 return Err(Failure::Unavailable(format!(
-                    "calls are still not acknowledged {} after {} was killed",
-                    format_duration(self.settle + HEALTHY_TIMEOUT),
+                    "the cluster is still unavailable {} after {} was killed",
+                    format_duration(self.settle_time + HEALTHY_TIMEOUT),
                     leader.name
                 )));
             }
-            self.schedule.wait_until(Instant::now() + CHECK_INTERVAL).await;
+            self.schedule.wait_until(Instant::now() + POLL_INTERVAL).await;
         }
         Ok(Some(Round {
             leader: leader.name,
-            write_gap: self.writes.longest(),
-            renewal_gap: self.renewals.longest(),
+            write_gap: self.write_gaps.longest(),
+            renewal_gap: self.renewal_gaps.longest(),
         }))
     }
 
-    /// Waits until one node leads and, if a command restarts killed nodes, all nodes respond. Returns the leader with
-    /// its index among the endpoints, or `None` if the run is interrupted.
+    /// Waits until there is exactly one leader. With `--kill-command`, which restarts killed nodes, also waits until
+    /// all nodes are reachable. Returns the leader and its endpoint index, or `None` if the run is interrupted.
     async fn wait_until_healthy(&self) -> Result<Option<(usize, Member)>, Failure> {
         let endpoints = self.backend.endpoints();
         let deadline = Instant::now() + HEALTHY_TIMEOUT;
@@ -118,20 +115,20 @@ impl<B: Backend> LeaderKiller<B> {
             }
             if Instant::now() > deadline {
                 return Err(Failure::Unavailable(format!(
-                    "the cluster is not healthy: {} of {} nodes respond, {} claim to be the leader",
+                    "the cluster is not healthy: {} of {} nodes are reachable, {} claim to be the leader",
                     reachable.len(),
                     endpoints.len(),
                     leaders.len()
                 )));
             }
-            self.schedule.wait_until(Instant::now() + CHECK_INTERVAL).await;
+            self.schedule.wait_until(Instant::now() + POLL_INTERVAL).await;
         }
         Ok(None)
     }
 
     async fn kill(&self, index: usize, leader: &Member) -> Result<(), Failure> {
         let Some(command) = &self.command else {
-            let id = self.processes.get(index).copied().unwrap_or_default();
+            let id = self.pids.get(index).copied().unwrap_or_default();
             return kill(id);
         };
         let status = tokio::process::Command::new("sh")

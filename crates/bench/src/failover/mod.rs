@@ -1,4 +1,4 @@
-//! `roster bench failover`: measures how long nothing is acknowledged after a leader is killed.
+//! `roster bench failover`: measures how long the cluster is unavailable after its leader is killed.
 
 mod leader_killer;
 
@@ -14,7 +14,9 @@ use crate::{
     Failure, Session,
     backend::Backend,
     clients::{ClientCore, NodeConnections, Renewer, Writer},
-    measure::{Fact, Gaps, LiveCounters, OperationStats, Pace, Report, Schedule, Tally, micros, run_client, time},
+    measure::{
+        Fact, GapTracker, LiveCounters, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
+    },
     options::{CommonArgs, TTL_MAX, parse_delay, parse_in_range, parse_tasks, usage_error},
     run::{Bench, TaskResults},
     target::transport_endpoint,
@@ -25,12 +27,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Measures the longest time without an acknowledged write or renewal when the leader is killed
 ///
-/// Clients write and renew all the time, and try the next node after an error. Each round waits until the cluster is
+/// Clients write and renew continuously, and try the next node after an error. Each round waits until the cluster is
 /// healthy, kills the leader, and measures the gap.
 ///
-/// --kill-command is run by sh, with the leader's name in ROSTER_LEADER and its address in ROSTER_LEADER_ENDPOINT. For
-/// several rounds, it must also restart the node. Without --kill-command, the leader's process is killed with SIGKILL
-/// and not restarted. This needs --server-pids in the order of --endpoints.
+/// --kill-command is run by sh, with the leader's name in ROSTER_LEADER and its address in ROSTER_LEADER_ENDPOINT. With
+/// more than one round, the command must also restart the node. Without --kill-command, the leader's process is killed
+/// with SIGKILL and not restarted. That mode requires --server-pids, in the same order as --endpoints.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -47,17 +49,16 @@ pub struct FailoverBench {
     /// Time to wait before and after each kill
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_delay)]
     settle: Duration,
-    /// Number of clients that write, and of those that renew
+    /// Number of clients of each kind (writers and lease renewers)
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = parse_tasks)]
     clients: usize,
-    /// Total number of writes per second, and of renewals per second
+    /// Requests per second of each kind (writes and renewals), across all clients
     #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: u32,
     #[command(flatten)]
     common: CommonArgs,
 }
 
-/// The result of one task.
 enum TaskResult {
     Rounds(Vec<Round>, Option<Failure>),
     Writes(Box<Tally>),
@@ -66,31 +67,30 @@ enum TaskResult {
 
 impl FailoverBench {
     pub(super) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
-        self.check(session.backend.endpoints().len())?;
+        self.validate(session.backend.endpoints().len())?;
         let connections = self.common.connections_for(2 * self.clients);
-        let mut bench = Bench::begin(session, &self.common, connections).await?;
+        let mut bench = Bench::connect(session, &self.common, connections).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }
 
-    fn check(&self, endpoints: usize) -> Result<(), Failure> {
-        let processes = self.common.server_pids.len();
+    fn validate(&self, endpoints: usize) -> Result<(), Failure> {
+        let pid_count = self.common.server_pids.len();
         if self.kill_command.is_some() {
             return Ok(());
         }
-        if processes == 0 {
+        if pid_count == 0 {
             return usage_error("--kill-command", "required unless --server-pids is given");
         }
-        if processes != endpoints {
-            let problem =
-                format!("got {processes} processes for {endpoints} endpoints: specify one for each, in the same order");
-            return usage_error("--server-pids", problem);
+        if pid_count != endpoints {
+            let message =
+                format!("got {pid_count} PIDs for {endpoints} endpoints: expected one per endpoint, in order");
+            return usage_error("--server-pids", message);
         }
         let minority = endpoints.saturating_sub(1) / 2;
         if self.rounds > minority {
-            let problem =
-                format!("killed processes aren't restarted: of {endpoints} nodes, at most {minority} can fail");
-            return usage_error("--rounds", problem);
+            let message = format!("must not exceed {minority} with {endpoints} nodes: killed nodes aren't restarted");
+            return usage_error("--rounds", message);
         }
         Ok(())
     }
@@ -107,30 +107,32 @@ impl FailoverBench {
         let backend = bench.backend();
         let mut connections = Vec::new();
         for endpoint in backend.endpoints() {
-            let uri = transport_endpoint(endpoint).map_err(|error| Failure::Usage(format!("--endpoints: {error}")))?;
-            connections.push(backend.connection(uri.connect_lazy(), CALL_TIMEOUT).await?);
+            let transport =
+                transport_endpoint(endpoint).map_err(|error| Failure::Usage(format!("--endpoints: {error}")))?;
+            connections.push(backend.connection(transport.connect_lazy(), CALL_TIMEOUT).await?);
         }
         let connections: Arc<[_]> = connections.into();
-        let (writes, renewals) = (Arc::new(Gaps::new()), Arc::new(Gaps::new()));
+        let (write_gaps, renewal_gaps) = (Arc::new(GapTracker::new()), Arc::new(GapTracker::new()));
         let schedule = Schedule::open_ended();
         let counters = LiveCounters::for_tasks(2 * self.clients);
         let mut tasks = JoinSet::new();
-        for number in 0..self.clients {
-            let core = |lease_id: i64, gaps: &Arc<Gaps>| ClientCore {
-                connections: NodeConnections::starting_at(connections.clone(), number),
-                pace: Pace::for_task(number, self.clients, Some(self.rate), schedule.started_at()),
+        for client_id in 0..self.clients {
+            let core = |lease_id: i64, gaps: &Arc<GapTracker>| ClientCore {
+                connections: NodeConnections::starting_at(connections.clone(), client_id),
+                pacer: Pacer::for_task(client_id, self.clients, Some(self.rate), schedule.started_at()),
                 lease_id,
                 gaps: gaps.clone(),
             };
-            let renewer = Renewer(core(leases[2 * number], &renewals));
+            let renewer = Renewer(core(leases[2 * client_id], &renewal_gaps));
             let writer = Writer {
-                core: core(leases[2 * number + 1], &writes),
+                core: core(leases[2 * client_id + 1], &write_gaps),
                 service: bench.service(0),
-                number,
+                client_id,
                 calls: 0,
             };
             let (renewer_schedule, writer_schedule) = (schedule.clone(), schedule.clone());
-            let (renewer_counters, writer_counters) = (counters[2 * number].clone(), counters[2 * number + 1].clone());
+            let (renewer_counters, writer_counters) =
+                (counters[2 * client_id].clone(), counters[2 * client_id + 1].clone());
             tasks.spawn(async move {
                 TaskResult::Renewals(Box::new(
                     run_client(renewer, renewer_schedule, renewer_counters).await.measured,
@@ -144,13 +146,13 @@ impl FailoverBench {
         }
         let killer = LeaderKiller {
             rounds: self.rounds,
-            settle: self.settle,
+            settle_time: self.settle,
             command: self.kill_command.clone(),
-            processes: self.common.server_pids.clone(),
+            pids: self.common.server_pids.clone(),
             backend,
             schedule: schedule.clone(),
-            writes,
-            renewals,
+            write_gaps,
+            renewal_gaps,
         };
         tasks.spawn(async move {
             let (rounds, failure) = killer.run().await;
@@ -191,7 +193,7 @@ impl FailoverBench {
     }
 }
 
-/// Returns the gaps of each round, and their median and maximum.
+/// Reports the downtime in each round, and the median and maximum across rounds.
 fn facts(rounds: &[Round]) -> Vec<Fact> {
     let details = rounds.iter().map(|round| {
         json!({
@@ -201,7 +203,7 @@ fn facts(rounds: &[Round]) -> Vec<Fact> {
         })
     });
     let mut facts = vec![Fact::new("rounds", details.collect::<Vec<Value>>(), "")];
-    let mut add = |operation, median_field, longest_field, gap: fn(&Round) -> Duration| {
+    let mut add_summary = |operation, median_field, longest_field, gap: fn(&Round) -> Duration| {
         let mut gaps: Vec<u64> = rounds.iter().map(|round| micros(gap(round))).collect();
         gaps.sort_unstable();
         let (median, longest) = (gaps.get(gaps.len() / 2).copied(), gaps.last().copied());
@@ -217,10 +219,10 @@ fn facts(rounds: &[Round]) -> Vec<Fact> {
         facts.push(Fact::new(median_field, median, line));
         facts.push(Fact::new(longest_field, longest, ""));
     };
-    add("write", "write_gap_median_us", "write_gap_max_us", |round| {
+    add_summary("write", "write_gap_median_us", "write_gap_max_us", |round| {
         round.write_gap
     });
-    add("renewal", "renewal_gap_median_us", "renewal_gap_max_us", |round| {
+    add_summary("renewal", "renewal_gap_median_us", "renewal_gap_max_us", |round| {
         round.renewal_gap
     });
     facts
@@ -245,16 +247,16 @@ mod tests {
     }
 
     #[test]
-    fn impossible_kills_are_rejected() {
-        assert!(args_with(10, Some("true"), &[]).check(3).is_ok());
-        assert!(args_with(1, None, &[1, 2, 3]).check(3).is_ok());
+    fn invalid_kill_options_are_rejected() {
+        assert!(args_with(10, Some("true"), &[]).validate(3).is_ok());
+        assert!(args_with(1, None, &[1, 2, 3]).validate(3).is_ok());
         for (args, endpoints, option) in [
             (args_with(1, None, &[]), 3, "--kill-command"),
             (args_with(1, None, &[1, 2]), 3, "--server-pids"),
             (args_with(2, None, &[1, 2, 3]), 3, "--rounds"),
             (args_with(1, None, &[1]), 1, "--rounds"),
         ] {
-            let failure = args.check(endpoints).unwrap_err();
+            let failure = args.validate(endpoints).unwrap_err();
             assert!(matches!(failure, Failure::Usage(_)));
             assert!(failure.to_string().starts_with(option), "{}", failure.to_string());
         }

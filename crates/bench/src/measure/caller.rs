@@ -16,7 +16,7 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// A client that makes one call at a time.
 pub trait Caller: Send + 'static {
-    /// Prepares the next call. The time that this takes isn't measured.
+    /// Prepares the next call. Preparation doesn't count towards the latency.
     fn prepare(&mut self, _schedule: &Schedule) -> impl Future<Output = Result<(), CallError>> + Send {
         std::future::ready(Ok(()))
     }
@@ -41,8 +41,8 @@ pub struct ClientResult<C> {
     pub measured: Tally,
 }
 
-/// Runs a client until the schedule ends or the client is done. An operation is measured if it was sent after the
-/// warm-up. The client waits for its last response, so that slow responses aren't left out.
+/// Runs a client until the run stops or the client is done. An operation is measured if it was sent after the warm-up.
+/// The client waits for its last response, so that slow responses aren't left out.
 pub async fn run_client<C: Caller>(
     mut caller: C,
     schedule: Arc<Schedule>,
@@ -50,10 +50,10 @@ pub async fn run_client<C: Caller>(
 ) -> ClientResult<C> {
     let (mut warmup_tally, mut measured) = (Tally::new(), Tally::new());
     while schedule.is_running() && !caller.is_done() {
-        let preparation = caller.prepare(&schedule).await;
+        let prepare_result = caller.prepare(&schedule).await;
         let sent_at = Instant::now();
-        let result = match preparation {
-            // The schedule may have ended during the preparation.
+        let result = match prepare_result {
+            // The run may have stopped during `prepare`.
             Ok(()) if !schedule.is_running() => break,
             Ok(()) => caller.call().await,
             Err(error) => Err(error),
@@ -86,25 +86,25 @@ pub async fn run_client<C: Caller>(
 mod tests {
     use super::*;
 
-    /// A client whose calls 3 and 6 fail, and that stops the run with its last call.
+    /// A client that fails every third call and stops the run on its last call.
     struct ScriptedClient {
         calls: u64,
-        last: u64,
+        max_calls: u64,
         schedule: Arc<Schedule>,
     }
 
     impl Caller for ScriptedClient {
         fn is_done(&self) -> bool {
-            self.calls > self.last
+            self.calls > self.max_calls
         }
 
         async fn call(&mut self) -> Result<u64, CallError> {
             self.calls += 1;
-            if self.calls == self.last {
+            if self.calls == self.max_calls {
                 self.schedule.stop();
             }
             if self.calls.is_multiple_of(3) {
-                Err(CallError::new("OVERLOADED", "too much"))
+                Err(CallError::new("OVERLOADED", "too many requests"))
             } else {
                 Ok(10)
             }
@@ -116,7 +116,7 @@ mod tests {
         let counters = LiveCounters::for_tasks(1);
         let client = ScriptedClient {
             calls: 0,
-            last: 7,
+            max_calls: 7,
             schedule: schedule.clone(),
         };
         let client_result = run_client(client, schedule, counters[0].clone()).await;

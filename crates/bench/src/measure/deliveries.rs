@@ -1,35 +1,35 @@
-//! Checks that a watcher receives every change, and none of them twice.
+//! Verifies that a watcher receives every change exactly once.
 //!
-//! Each writer has `ring_size` records and changes them in turn: its write N changes record N mod `ring_size`. A
-//! watcher that keeps up receives the numbers of each writer without a gap. A slow watcher may receive several
-//! revisions in one step, with only the latest change of each record. A change that is missing after a step is
+//! Each writer updates its records round-robin: write N goes to record N mod `records_per_writer`. A watcher that keeps
+//! up sees each writer's sequence numbers without gaps. A slow watcher may receive several revisions in one atomic
+//! update (a *step*), with only the latest change to each record. A change that is missing after a step is
 //!
 //! - *coalesced*, if its record was written again before the end of the step;
 //! - *lost*, if it was the last write to its record.
 //!
-//! A snapshot after a reset must contain the last write to each record. A change that the watcher has passed already is
-//! a *duplicate* (`duplicated`).
+//! A snapshot after a reset must contain the last write to each record. A change that arrives twice or out of order
+//! counts as *duplicated*.
 
-/// The text in a record that identifies the write.
+/// Identifies a write. Writers store it in the record's `version` field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The number of the writer, from 0.
+    /// The index of the writer.
     pub writer: usize,
-    /// The number of the write among those of this writer, from 0.
-    pub number: u64,
+    /// The per-writer sequence number, starting at 0.
+    pub seq: u64,
     /// The time of the first attempt, in microseconds since the start of the run.
     pub sent_us: u64,
 }
 
 impl Mark {
-    /// Returns the text for the record.
-    pub fn text(self) -> String {
-        format!("{}-{}-{}", self.writer, self.number, self.sent_us)
+    /// Encodes the mark as `{writer}-{seq}-{sent_us}`.
+    pub fn encode(self) -> String {
+        format!("{}-{}-{}", self.writer, self.seq, self.sent_us)
     }
 
-    /// Parses the text of a record. Returns `None` if no writer of a benchmark wrote it.
+    /// Parses the output of [`Self::encode`]. Returns `None` if the text is malformed.
     pub fn read(text: &[u8]) -> Option<Self> {
-        // This runs for each delivered change, so it parses the bytes by hand.
+        // Parse by hand for speed: this runs for every delivered change.
         let mut parts = [None; 3];
         let mut index = 0;
         for &byte in text {
@@ -43,30 +43,30 @@ impl Mark {
                 _ => return None,
             }
         }
-        let [writer, number, sent_us] = parts;
+        let [writer, seq, sent_us] = parts;
         let mark = Self {
             writer: usize::try_from(writer?).ok()?,
-            number: number?,
+            seq: seq?,
             sent_us: sent_us?,
         };
         (index == 2).then_some(mark)
     }
 }
 
-/// The numbers of faulty and of coalesced deliveries.
+/// Counts of lost, duplicated and coalesced changes, and of watch resets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Faults {
+pub struct Anomalies {
     /// Changes that the watcher should have received, but never did.
     pub lost: u64,
     /// Changes that the watcher received twice, or after later ones.
     pub duplicated: u64,
-    /// Changes that were omitted correctly, because the same step contains a later change of the record.
+    /// Changes that were legitimately skipped because a later change to the same record superseded them.
     pub coalesced: u64,
     /// Snapshots after the first one, which the watcher received because it was too slow.
     pub resets: u64,
 }
 
-impl Faults {
+impl Anomalies {
     /// Adds the counts of another watcher.
     pub fn add(&mut self, other: Self) {
         self.lost += other.lost;
@@ -76,7 +76,7 @@ impl Faults {
     }
 }
 
-/// A range of write numbers that is missing from a step.
+/// A range of sequence numbers that the watcher has not received.
 #[derive(Clone, Copy, Debug)]
 struct Gap {
     writer: usize,
@@ -87,99 +87,98 @@ struct Gap {
 /// The changes that one watcher has received.
 #[derive(Clone, Debug)]
 pub struct Deliveries {
-    /// The number of records of each writer.
-    ring_size: u64,
-    /// The next expected write number of each writer.
+    records_per_writer: u64,
+    /// The next expected sequence number of each writer.
     next: Vec<u64>,
-    /// The missing write numbers of the current step.
+    /// The missing sequence numbers of the current step.
     gaps: Vec<Gap>,
-    /// The write numbers of each writer in the current snapshot.
+    /// The sequence numbers of each writer in the current snapshot.
     snapshot: Option<Vec<Vec<u64>>>,
-    /// The deliveries so far that were wrong or coalesced.
-    pub faults: Faults,
+    /// The anomalies detected so far.
+    pub anomalies: Anomalies,
 }
 
 impl Deliveries {
-    /// Creates the state of a watcher that has received nothing. Each of the writers has `ring_size` records.
-    pub fn new(writers: usize, ring_size: u64) -> Self {
+    /// Creates the state for a watcher that has not received any changes yet.
+    pub fn new(writers: usize, records_per_writer: u64) -> Self {
         Self {
-            ring_size,
+            records_per_writer,
             next: vec![0; writers],
             gaps: Vec::new(),
             snapshot: None,
-            faults: Faults::default(),
+            anomalies: Anomalies::default(),
         }
     }
 
-    /// Starts a snapshot with its first message. Further messages of the same snapshot change nothing.
-    pub fn snapshot(&mut self) {
+    /// Starts tracking a snapshot. Does nothing if a snapshot is already in progress.
+    pub fn start_snapshot(&mut self) {
         if self.snapshot.is_none() {
             self.snapshot = Some(vec![Vec::new(); self.next.len()]);
         }
     }
 
     /// Records a change, and returns whether it is new to the watcher.
-    pub fn put(&mut self, mark: Mark) -> bool {
+    pub fn record(&mut self, mark: Mark) -> bool {
         let Some(next) = self.next.get_mut(mark.writer) else {
-            self.faults.duplicated += 1;
+            self.anomalies.duplicated += 1;
             return false;
         };
         if let Some(snapshot) = &mut self.snapshot {
-            snapshot[mark.writer].push(mark.number);
-            return mark.number >= *next;
+            snapshot[mark.writer].push(mark.seq);
+            return mark.seq >= *next;
         }
-        if mark.number < *next {
-            self.faults.duplicated += 1;
+        if mark.seq < *next {
+            self.anomalies.duplicated += 1;
             return false;
         }
-        if mark.number > *next {
+        if mark.seq > *next {
             self.gaps.push(Gap {
                 writer: mark.writer,
                 from: *next,
-                to: mark.number,
+                to: mark.seq,
             });
         }
-        *next = mark.number + 1;
+        *next = mark.seq + 1;
         true
     }
 
-    /// Completes a step, and counts its missing changes as either coalesced or lost.
-    pub fn end_step(&mut self) {
+    /// Classifies skipped changes as coalesced or lost. Call this after a message whose `more` flag is false.
+    pub fn finish_step(&mut self) {
         for gap in self.gaps.drain(..) {
-            // These were the last writes to their records, so no later change replaces them.
-            let last_writes = self.next[gap.writer].saturating_sub(self.ring_size);
-            let lost = gap.to - last_writes.clamp(gap.from, gap.to);
-            self.faults.lost += lost;
-            self.faults.coalesced += gap.to - gap.from - lost;
+            // Writes from this sequence number on have not been overwritten, so they can't have been coalesced.
+            let oldest_live_seq = self.next[gap.writer].saturating_sub(self.records_per_writer);
+            let lost = gap.to - oldest_live_seq.clamp(gap.from, gap.to);
+            self.anomalies.lost += lost;
+            self.anomalies.coalesced += gap.to - gap.from - lost;
         }
         if let Some(snapshot) = self.snapshot.take() {
-            self.faults.resets += 1;
-            for (writer, numbers) in snapshot.into_iter().enumerate() {
-                self.check_snapshot(writer, numbers);
+            self.anomalies.resets += 1;
+            for (writer, seqs) in snapshot.into_iter().enumerate() {
+                self.check_snapshot(writer, seqs);
             }
         }
     }
 
-    /// Compares the write numbers of one writer in a snapshot with the expected ones.
-    fn check_snapshot(&mut self, writer: usize, mut numbers: Vec<u64>) {
-        let count = numbers.len() as u64;
-        numbers.sort_unstable();
-        numbers.dedup();
-        self.faults.duplicated += count - numbers.len() as u64;
+    /// Compares the sequence numbers of one writer in a snapshot with the expected ones.
+    fn check_snapshot(&mut self, writer: usize, mut seqs: Vec<u64>) {
+        let count = seqs.len() as u64;
+        seqs.sort_unstable();
+        seqs.dedup();
+        self.anomalies.duplicated += count - seqs.len() as u64;
         let next = self.next[writer];
-        let end = numbers.last().map_or(0, |last| last + 1);
+        let end = seqs.last().map_or(0, |last| last + 1);
         if end < next {
             // The snapshot is older than what the watcher has received.
-            self.faults.duplicated += next - end;
+            self.anomalies.duplicated += next - end;
             return;
         }
-        let last_writes = end.saturating_sub(self.ring_size);
-        let last_writes_present = numbers.iter().filter(|&&number| number >= last_writes).count() as u64;
-        self.faults.lost += end - last_writes - last_writes_present;
-        // The snapshot contains writes that later ones have replaced.
-        self.faults.duplicated += numbers.len() as u64 - last_writes_present;
-        let new_changes = numbers.iter().filter(|&&number| number >= next).count() as u64;
-        self.faults.coalesced += (end - next).saturating_sub(new_changes);
+        let oldest_live_seq = end.saturating_sub(self.records_per_writer);
+        let live_count = seqs.iter().filter(|&&seq| seq >= oldest_live_seq).count() as u64;
+        self.anomalies.lost += end - oldest_live_seq - live_count;
+        // Superseded writes in the snapshot count as duplicates.
+        self.anomalies.duplicated += seqs.len() as u64 - live_count;
+        let new_changes = seqs.iter().filter(|&&seq| seq >= next).count() as u64;
+        self.anomalies.coalesced += (end - next).saturating_sub(new_changes);
         self.next[writer] = end;
     }
 
@@ -194,19 +193,19 @@ impl Deliveries {
 mod tests {
     use super::*;
 
-    fn put(deliveries: &mut Deliveries, numbers: impl IntoIterator<Item = u64>) {
-        for number in numbers {
-            deliveries.put(Mark {
+    fn deliver(deliveries: &mut Deliveries, seqs: impl IntoIterator<Item = u64>) {
+        for seq in seqs {
+            deliveries.record(Mark {
                 writer: 0,
-                number,
+                seq,
                 sent_us: 0,
             });
         }
-        deliveries.end_step();
+        deliveries.finish_step();
     }
 
-    fn faults(lost: u64, duplicated: u64, coalesced: u64, resets: u64) -> Faults {
-        Faults {
+    fn anomalies(lost: u64, duplicated: u64, coalesced: u64, resets: u64) -> Anomalies {
+        Anomalies {
             lost,
             duplicated,
             coalesced,
@@ -215,13 +214,13 @@ mod tests {
     }
 
     #[test]
-    fn mark_can_be_parsed() {
+    fn mark_round_trips() {
         let mark = Mark {
             writer: 3,
-            number: 41,
+            seq: 41,
             sent_us: 1_234,
         };
-        assert_eq!(Mark::read(mark.text().as_bytes()), Some(mark));
+        assert_eq!(Mark::read(mark.encode().as_bytes()), Some(mark));
         for text in [
             "",
             "1.2.3",
@@ -237,12 +236,12 @@ mod tests {
     }
 
     #[test]
-    fn complete_deliveries_have_no_faults() {
+    fn complete_delivery_has_no_anomalies() {
         let mut deliveries = Deliveries::new(2, 10);
-        for number in 0..100 {
-            put(&mut deliveries, [number]);
+        for seq in 0..100 {
+            deliver(&mut deliveries, [seq]);
         }
-        assert_eq!(deliveries.faults, Faults::default());
+        assert_eq!(deliveries.anomalies, Anomalies::default());
         assert_eq!(deliveries.missing(&[100, 0]), 0);
         assert_eq!(deliveries.missing(&[103, 2]), 5);
     }
@@ -250,63 +249,63 @@ mod tests {
     #[test]
     fn lost_and_duplicated_changes_are_counted() {
         let mut deliveries = Deliveries::new(1, 10);
-        put(&mut deliveries, [0, 1, 3]);
-        assert_eq!(deliveries.faults, faults(1, 0, 0, 0));
-        put(&mut deliveries, [3]);
-        put(&mut deliveries, [2]);
-        assert_eq!(deliveries.faults, faults(1, 2, 0, 0));
+        deliver(&mut deliveries, [0, 1, 3]);
+        assert_eq!(deliveries.anomalies, anomalies(1, 0, 0, 0));
+        deliver(&mut deliveries, [3]);
+        deliver(&mut deliveries, [2]);
+        assert_eq!(deliveries.anomalies, anomalies(1, 2, 0, 0));
     }
 
     #[test]
     fn overwritten_changes_count_as_coalesced() {
         let mut deliveries = Deliveries::new(1, 10);
-        // 0 to 14 in one step. The records of 0 to 4 were written again.
-        put(&mut deliveries, 5..15);
-        assert_eq!(deliveries.faults, faults(0, 0, 5, 0));
-        // 15 to 39 in one step. Of the last ten, 35 is missing.
-        put(&mut deliveries, (30..40).filter(|&number| number != 35));
-        assert_eq!(deliveries.faults, faults(1, 0, 20, 0));
+        // Writes 0 to 14 are delivered together. Writes 0 to 4 were overwritten.
+        deliver(&mut deliveries, 5..15);
+        assert_eq!(deliveries.anomalies, anomalies(0, 0, 5, 0));
+        // Writes 15 to 39 are delivered together. Write 35 is missing although it was not overwritten.
+        deliver(&mut deliveries, (30..40).filter(|&seq| seq != 35));
+        assert_eq!(deliveries.anomalies, anomalies(1, 0, 20, 0));
     }
 
     #[test]
-    fn missing_changes_are_judged_after_the_step() {
+    fn gaps_are_classified_after_last_message() {
         let mut deliveries = Deliveries::new(1, 4);
-        deliveries.put(Mark {
+        deliveries.record(Mark {
             writer: 0,
-            number: 2,
+            seq: 2,
             sent_us: 0,
         });
-        assert_eq!(deliveries.faults, Faults::default());
-        put(&mut deliveries, 3..6);
-        assert_eq!(deliveries.faults, faults(0, 0, 2, 0));
+        assert_eq!(deliveries.anomalies, Anomalies::default());
+        deliver(&mut deliveries, 3..6);
+        assert_eq!(deliveries.anomalies, anomalies(0, 0, 2, 0));
     }
 
     #[test]
     fn snapshot_must_have_last_write_per_record() {
         let mut deliveries = Deliveries::new(1, 4);
-        put(&mut deliveries, 0..3);
-        deliveries.snapshot();
-        // The snapshot is in the order of its keys, not of the writes.
-        put(&mut deliveries, [8, 9, 6, 7]);
-        assert_eq!(deliveries.faults, faults(0, 0, 3, 1));
+        deliver(&mut deliveries, 0..3);
+        deliveries.start_snapshot();
+        // Snapshots are sorted by key, not by write order.
+        deliver(&mut deliveries, [8, 9, 6, 7]);
+        assert_eq!(deliveries.anomalies, anomalies(0, 0, 3, 1));
         assert_eq!(deliveries.missing(&[10]), 0);
-        deliveries.snapshot();
-        put(&mut deliveries, [8, 10, 11]);
-        assert_eq!(deliveries.faults, faults(1, 0, 3, 2), "9 is missing");
-        deliveries.snapshot();
-        put(&mut deliveries, [8, 9, 10]);
-        assert_eq!(deliveries.faults.duplicated, 1, "11 was delivered before");
+        deliveries.start_snapshot();
+        deliver(&mut deliveries, [8, 10, 11]);
+        assert_eq!(deliveries.anomalies, anomalies(1, 0, 3, 2), "write 9 is missing");
+        deliveries.start_snapshot();
+        deliver(&mut deliveries, [8, 9, 10]);
+        assert_eq!(deliveries.anomalies.duplicated, 1, "write 11 was already delivered");
     }
 
     #[test]
-    fn change_of_unknown_writer_is_not_new() {
+    fn change_from_unknown_writer_counts_as_duplicate() {
         let mut deliveries = Deliveries::new(1, 4);
-        let foreign = Mark {
+        let mark = Mark {
             writer: 1,
-            number: 0,
+            seq: 0,
             sent_us: 0,
         };
-        assert!(!deliveries.put(foreign));
-        assert_eq!(deliveries.faults.duplicated, 1);
+        assert!(!deliveries.record(mark));
+        assert_eq!(deliveries.anomalies.duplicated, 1);
     }
 }

@@ -5,23 +5,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The acknowledgements of all clients of one kind, and the longest gap between them.
+/// Tracks the longest gap between acknowledgements across a group of clients.
 #[derive(Debug)]
-pub struct Gaps {
+pub struct GapTracker {
     epoch: Instant,
     /// The time of the latest acknowledgement, in nanoseconds since `epoch`.
     last_ns: AtomicU64,
     longest_ns: AtomicU64,
 }
 
-impl Default for Gaps {
+impl Default for GapTracker {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Gaps {
-    /// Creates the measurement. The first gap starts now.
+impl GapTracker {
+    /// Creates a tracker. The first gap starts now.
     pub fn new() -> Self {
         Self {
             epoch: Instant::now(),
@@ -46,7 +46,7 @@ impl Gaps {
         Duration::from_nanos(self.now_ns().saturating_sub(self.last_ns.load(Relaxed)))
     }
 
-    /// Discards the gaps that have ended.
+    /// Resets the longest gap. The gap in progress still counts.
     pub fn reset(&self) {
         self.longest_ns.store(0, Relaxed);
     }
@@ -63,19 +63,22 @@ mod tests {
 
     #[tokio::test]
     async fn longest_gap_includes_the_current_one() {
-        let gaps = Gaps::new();
+        let gaps = GapTracker::new();
         gaps.record_ack();
         gaps.reset();
         tokio::time::sleep(Duration::from_millis(30)).await;
-        assert!(gaps.longest() >= Duration::from_millis(30), "the gap has not ended");
+        assert!(
+            gaps.longest() >= Duration::from_millis(30),
+            "the current gap must be included"
+        );
         // Compare with the elapsed time, not with the duration of the sleep: a busy machine can delay this test at any
         // point.
         let started_at = Instant::now();
         gaps.record_ack();
         gaps.record_ack();
         assert!(gaps.longest() >= Duration::from_millis(30), "the longest gap is kept");
-        let silence = gaps.since_last_ack();
-        assert!(silence <= started_at.elapsed(), "{silence:?}");
+        let current_gap = gaps.since_last_ack();
+        assert!(current_gap <= started_at.elapsed(), "{current_gap:?}");
         gaps.reset();
         let longest = gaps.longest();
         assert!(longest <= started_at.elapsed(), "{longest:?}");

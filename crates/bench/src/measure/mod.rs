@@ -1,10 +1,10 @@
-//! Measures the performance of a server: schedules, closed loops, histograms and reports.
+//! Building blocks for benchmarks: schedules, closed-loop clients, histograms and reports.
 //!
 //! Nothing here depends on Roster's API.
 
 mod caller;
 mod deliveries;
-mod figures;
+mod format;
 mod gaps;
 mod processes;
 mod report;
@@ -14,11 +14,11 @@ mod text;
 mod write_counts;
 
 pub use caller::{Caller, ClientResult, run_client};
-pub use deliveries::{Deliveries, Faults, Mark};
-pub use figures::{bytes, per_second, rate, signed, time};
-pub use gaps::Gaps;
+pub use deliveries::{Anomalies, Deliveries, Mark};
+pub use format::{bytes, per_second, rate, signed, time};
+pub use gaps::GapTracker;
 pub use processes::{Processes, ServerUsage, Usage};
 pub use report::{Fact, OperationStats, Report};
-pub use schedule::{LiveCounters, Pace, Schedule};
+pub use schedule::{LiveCounters, Pacer, Schedule};
 pub use tally::{CallError, Errors, Tally, micros};
 pub use write_counts::WriteCounts;

@@ -12,14 +12,14 @@ pub struct Processes(Vec<u32>);
 /// The resources that processes have used so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// The CPU time of all processes together, in user and system mode.
+    /// The total user and system CPU time of all processes.
     pub cpu: Duration,
     /// The resident memory of each process in bytes, in the order of their ids on the command line.
     pub resident_bytes: Vec<u64>,
 }
 
 impl Usage {
-    /// Returns the resident memory of all processes together, in bytes.
+    /// Returns the total resident memory of all processes, in bytes.
     pub fn total_resident_bytes(&self) -> u64 {
         self.resident_bytes.iter().sum()
     }
@@ -30,17 +30,14 @@ impl Usage {
 pub enum ServerUsage {
     /// No process ids were given.
     NotRequested,
-    /// The reason why the usage is unknown: the run ended during the warm-up, or a process has exited.
+    /// The usage could not be measured, because the run stopped during the warm-up or a process exited.
     Unknown(String),
     /// The usage at the start and at the end of the measurement.
     Known(Usage, Usage),
 }
 
 impl Processes {
-    /// Creates a list of running processes.
-    ///
-    /// # Errors
-    /// A process doesn't exist or can't be read.
+    /// Creates the process list. Fails if a process doesn't exist or its `/proc` files are unreadable.
     pub fn new(ids: &[u32]) -> Result<Self, String> {
         let processes = Self(ids.to_vec());
         processes.usage()?;
@@ -57,10 +54,7 @@ impl Processes {
         self.0.is_empty()
     }
 
-    /// Returns the resources that the processes have used so far.
-    ///
-    /// # Errors
-    /// A process has exited or can't be read.
+    /// Returns the resources that the processes have used so far. Fails if a process has exited.
     pub fn usage(&self) -> Result<Usage, String> {
         let mut usage = Usage {
             cpu: Duration::ZERO,
@@ -86,17 +80,17 @@ impl Processes {
             return ServerUsage::NotRequested;
         }
         let Some(start) = start else {
-            return ServerUsage::Unknown("the run ended during the warm-up".into());
+            return ServerUsage::Unknown("the run stopped during the warm-up".into());
         };
         match (start, self.usage()) {
             (Ok(start), Ok(end)) => ServerUsage::Known(start, end),
-            (Err(problem), _) | (_, Err(problem)) => ServerUsage::Unknown(problem),
+            (Err(error), _) | (_, Err(error)) => ServerUsage::Unknown(error),
         }
     }
 }
 
 /// Parses `pid (name) state …`. Fields 14 and 15 are the ticks in user and in system mode. The name can contain
-/// parentheses and spaces, so the fields are counted from its end.
+/// parentheses and spaces, so the fields are counted from the last closing parenthesis.
 fn cpu_time(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut ticks = fields.split_ascii_whitespace().skip(11);
@@ -132,21 +126,21 @@ mod tests {
         let status = "Name:\troster\nVmPeak:\t  900 kB\nVmRSS:\t    1234 kB\nThreads:\t4\n";
         assert_eq!(resident_bytes(status), Some(1_234 * 1_024));
         assert_eq!(resident_bytes("Name:\troster\nState:\tZ (zombie)\n"), None);
-        assert_eq!(resident_bytes("VmRSS:\tmuch kB\n"), None);
+        assert_eq!(resident_bytes("VmRSS:\tinvalid kB\n"), None);
     }
 
     #[test]
-    fn error_names_missing_process() {
+    fn missing_process_error_includes_pid() {
         let processes = Processes::new(&[std::process::id()]).expect("this process is running");
         let usage = processes.usage().expect("this process is running");
         assert!(usage.total_resident_bytes() > 0);
         // Larger than any process id on Linux.
-        let problem = Processes::new(&[u32::MAX]).expect_err("no such process");
-        assert!(problem.contains("process 4294967295"), "{problem}");
+        let error = Processes::new(&[u32::MAX]).expect_err("no such process");
+        assert!(error.contains("process 4294967295"), "{error}");
     }
 
     #[test]
-    fn usage_is_not_requested_or_unknown() {
+    fn usage_requires_pids_and_start_sample() {
         assert_eq!(Processes::default().usage_since(None), ServerUsage::NotRequested);
         let processes = Processes::new(&[std::process::id()]).expect("this process is running");
         assert!(matches!(processes.usage_since(None), ServerUsage::Unknown(_)));

@@ -1,12 +1,12 @@
 //! The report of a run, as one JSON object for scripts.
 //!
-//! Its fields have their units last:
+//! Field names end with their unit. The object contains:
 //!
 //! - `workload`, `parameters`, `interrupted` and `measured_seconds`
 //! - for the workload's main operation `operations`, `per_second`, `p50_us`, `p99_us`, `p999_us`, `max_us` (`null`
 //!   without operations), `errors` and `errors_by_reason`
 //! - for each other kind of operation an object with the same fields, under its name
-//! - further results of the workload
+//! - workload-specific results
 //! - `server`, the resources that the servers used (`null` without `--server-pids`)
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use super::{
-    figures::{per_second, signed},
+    format::{per_second, signed},
     processes::ServerUsage,
     tally::Tally,
 };
@@ -22,15 +22,15 @@ use super::{
 /// The measurements of one kind of operation.
 #[derive(Debug)]
 pub struct OperationStats {
-    /// The name in the table. The JSON field is the same, with underscores.
+    /// The operation name shown in the table. The JSON key is the same name in snake case.
     pub name: &'static str,
     /// The counts, latencies and errors.
     pub tally: Tally,
-    /// The time in which the operations took place, for their rate.
+    /// The measurement period, used to compute the rate.
     pub duration: Duration,
 }
 
-/// An additional result of a workload.
+/// A workload-specific result, such as the number of lost changes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fact {
     /// The name of the JSON field, which ends with the unit.
@@ -42,7 +42,7 @@ pub struct Fact {
 }
 
 impl Fact {
-    /// Creates a result from its JSON field, its value and its line.
+    /// Creates a result from a JSON key, a JSON value and a human-readable line.
     pub fn new(field: &'static str, value: impl Into<Value>, line: impl Into<String>) -> Self {
         Self {
             field,
@@ -63,9 +63,9 @@ pub struct Report {
     pub interrupted: bool,
     /// The main operation of the workload.
     pub main: OperationStats,
-    /// Other operations that took place at the same time.
+    /// Other operations that ran concurrently.
     pub others: Vec<OperationStats>,
-    /// Additional results.
+    /// Workload-specific results.
     pub facts: Vec<Fact>,
     /// The resources that the servers used during the measurement.
     pub server: ServerUsage,
@@ -78,22 +78,21 @@ impl Report {
         std::iter::once(&self.main).chain(&self.others)
     }
 
-    /// Returns the CPU time in microseconds and the growth of the resident memory in bytes, of all servers together,
-    /// for each operation.
+    /// Returns the CPU time (µs) and resident memory growth (bytes) per operation, summed over all servers.
     pub(crate) fn per_operation(&self) -> Option<(f64, f64)> {
-        let ServerUsage::Known(begin, end) = &self.server else {
+        let ServerUsage::Known(start, end) = &self.server else {
             return None;
         };
         let operations = self.main.tally.operations;
         if operations == 0 {
             return None;
         }
-        let cpu = end.cpu.saturating_sub(begin.cpu).as_secs_f64() * 1e6;
-        let growth = signed(end.total_resident_bytes()) - signed(begin.total_resident_bytes());
+        let cpu = end.cpu.saturating_sub(start.cpu).as_secs_f64() * 1e6;
+        let growth = signed(end.total_resident_bytes()) - signed(start.total_resident_bytes());
         Some((cpu / operations as f64, growth as f64 / operations as f64))
     }
 
-    /// Returns the JSON object.
+    /// Returns the report as a JSON object.
     #[must_use]
     pub fn object(&self) -> Value {
         let mut object = Map::new();
@@ -118,14 +117,14 @@ impl Report {
         let (usage, problem) = match &self.server {
             ServerUsage::NotRequested => return Value::Null,
             ServerUsage::Unknown(problem) => (None, Some(problem)),
-            ServerUsage::Known(begin, end) => (Some((begin, end)), None),
+            ServerUsage::Known(start, end) => (Some((start, end)), None),
         };
         let per_operation = self.per_operation();
         json!({
             "processes": usage.map(|(_, end)| end.resident_bytes.len()),
-            "cpu_seconds": usage.map(|(begin, end)| end.cpu.saturating_sub(begin.cpu).as_secs_f64()),
+            "cpu_seconds": usage.map(|(start, end)| end.cpu.saturating_sub(start.cpu).as_secs_f64()),
             "cpu_us_per_operation": per_operation.map(|(cpu_us, _)| cpu_us),
-            "resident_bytes_begin": usage.map(|(begin, _)| &begin.resident_bytes),
+            "resident_bytes_begin": usage.map(|(start, _)| &start.resident_bytes),
             "resident_bytes_end": usage.map(|(_, end)| &end.resident_bytes),
             "resident_bytes_per_operation": per_operation.map(|(_, resident_bytes)| resident_bytes),
             "problem": problem,
@@ -145,7 +144,9 @@ impl OperationStats {
         let by_reason: Map<String, Value> = tally
             .errors
             .iter()
-            .map(|(reason, count, first)| (reason.to_owned(), json!({ "count": count, "first": first })))
+            .map(|(reason, count, first_message)| {
+                (reason.to_owned(), json!({ "count": count, "first": first_message }))
+            })
             .collect();
         let mut fields = Map::new();
         fields.insert("operations".into(), tally.operations.into());

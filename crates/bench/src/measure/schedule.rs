@@ -1,4 +1,4 @@
-//! The schedule of a run, its progress counters, and the pace of its tasks.
+//! Timing, progress counters and rate limiting for a benchmark run.
 
 use std::{
     sync::{
@@ -10,35 +10,35 @@ use std::{
 
 use tokio_util::sync::CancellationToken;
 
-/// The warm-up and the measurement, which can be stopped early.
+/// The timing of a run: a warm-up phase followed by a measurement phase. A run can be stopped early.
 #[derive(Debug)]
 pub struct Schedule {
     started_at: Instant,
     measured_from: Instant,
     ends_at: Instant,
-    /// Checked before each operation, because it is cheaper than the token. The token wakes waiting tasks.
+    /// Mirrors `token`, but is cheaper to check before each operation.
     is_stopped: AtomicBool,
     token: CancellationToken,
 }
 
 impl Schedule {
-    /// The duration of a measurement that lasts until it is stopped.
+    /// An effectively infinite duration, for runs that continue until [`Self::stop`] is called.
     pub const OPEN_ENDED: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
     /// Starts the warm-up now.
-    pub fn begin(warmup: Duration, measured: Duration) -> Arc<Self> {
+    pub fn begin(warmup: Duration, measurement: Duration) -> Arc<Self> {
         let started_at = Instant::now();
         let measured_from = started_at + warmup;
         Arc::new(Self {
             started_at,
             measured_from,
-            ends_at: measured_from + measured,
+            ends_at: measured_from + measurement,
             is_stopped: AtomicBool::new(false),
             token: CancellationToken::new(),
         })
     }
 
-    /// Starts a measurement now, without a warm-up and until it is stopped.
+    /// Starts a run that has no warm-up and continues until [`Self::stop`] is called.
     pub fn open_ended() -> Arc<Self> {
         Self::begin(Duration::ZERO, Self::OPEN_ENDED)
     }
@@ -68,10 +68,10 @@ impl Schedule {
         self.measured_from.elapsed()
     }
 
-    /// Returns the planned duration of the measurement, or `None` if it lasts until it is stopped.
-    fn planned(&self) -> Option<Duration> {
-        let planned = self.ends_at - self.measured_from;
-        (planned < Self::OPEN_ENDED).then_some(planned)
+    /// Returns the planned duration of the measurement, or `None` if the run is open-ended.
+    fn planned_duration(&self) -> Option<Duration> {
+        let duration = self.ends_at - self.measured_from;
+        (duration < Self::OPEN_ENDED).then_some(duration)
     }
 
     /// Stops the run early.
@@ -80,7 +80,7 @@ impl Schedule {
         self.token.cancel();
     }
 
-    /// Waits until the run ends.
+    /// Waits until the run stops.
     pub async fn wait_for_end(&self) {
         tokio::select! {
             () = self.token.cancelled() => {}
@@ -88,7 +88,7 @@ impl Schedule {
         }
     }
 
-    /// Waits until `deadline`, or until the run ends.
+    /// Waits until `deadline`, or until the run stops.
     pub async fn wait_until(&self, deadline: Instant) {
         tokio::select! {
             () = self.wait_for_end() => {}
@@ -104,14 +104,14 @@ impl Schedule {
             return format!("warming up, {remaining} s to go");
         }
         let elapsed = self.measured().as_secs();
-        match self.planned() {
-            Some(planned) => format!("{elapsed} of {} s", planned.as_secs()),
+        match self.planned_duration() {
+            Some(duration) => format!("{elapsed} of {} s", duration.as_secs()),
             None => format!("{elapsed} s"),
         }
     }
 }
 
-/// The progress of one task, for display. Only the task itself writes it.
+/// Per-task counters for the progress line. Only the owning task updates them.
 #[derive(Debug, Default)]
 pub struct LiveCounters {
     /// The number of completed operations.
@@ -147,21 +147,22 @@ impl LiveCounters {
     }
 }
 
-/// The pace of a task that acts at a fixed rate. Without a rate, it never waits.
+/// Limits a task to a fixed request rate. If no rate is set, it never waits.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct Pacer {
     interval: Option<Duration>,
     next: Instant,
 }
 
-impl Pace {
-    /// Creates the pace of one of `tasks` tasks, which together act `per_second` times a second, evenly spread.
-    pub fn for_task(number: usize, tasks: usize, per_second: Option<u32>, begin: Instant) -> Self {
+impl Pacer {
+    /// Creates the pacer for task `index` out of `tasks`. The tasks are staggered evenly and together send `per_second`
+    /// requests per second.
+    pub fn for_task(index: usize, tasks: usize, per_second: Option<u32>, start: Instant) -> Self {
         let period = |per_second: u32| Duration::from_secs(1) / per_second;
-        let factor = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         Self {
-            interval: per_second.map(|per_second| period(per_second) * factor(tasks)),
-            next: begin + per_second.map_or(Duration::ZERO, |per_second| period(per_second) * factor(number)),
+            interval: per_second.map(|per_second| period(per_second) * to_u32(tasks)),
+            next: start + per_second.map_or(Duration::ZERO, |per_second| period(per_second) * to_u32(index)),
         }
     }
 
@@ -201,17 +202,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_paced_tasks_wait() {
+    async fn pacer_waits_only_if_rate_is_set() {
         let schedule = Schedule::open_ended();
-        let begin = schedule.started_at();
-        let mut paced = Pace::for_task(1, 2, Some(100), begin);
-        assert_eq!(paced.next, begin + Duration::from_millis(10));
-        paced.tick(&schedule).await;
-        assert!(begin.elapsed() >= Duration::from_millis(10));
-        assert!(paced.next >= begin + Duration::from_millis(30));
-        let mut unpaced = Pace::for_task(1, 2, None, begin);
-        unpaced.tick(&schedule).await;
-        assert_eq!(unpaced.next, begin);
+        let start = schedule.started_at();
+        let mut pacer = Pacer::for_task(1, 2, Some(100), start);
+        assert_eq!(pacer.next, start + Duration::from_millis(10));
+        pacer.tick(&schedule).await;
+        assert!(start.elapsed() >= Duration::from_millis(10));
+        assert!(pacer.next >= start + Duration::from_millis(30));
+        let mut unlimited_pacer = Pacer::for_task(1, 2, None, start);
+        unlimited_pacer.tick(&schedule).await;
+        assert_eq!(unlimited_pacer.next, start);
     }
 
     #[test]

@@ -10,10 +10,10 @@ const LATENCY_MAX_US: u64 = 3_600_000_000;
 /// The number of significant digits of a recorded latency.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// An operation that failed.
+/// The error from a failed operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallError {
-    /// The reason by which errors are counted: the API's, or else the gRPC code or the kind of connection error.
+    /// The key for grouping errors: the API's error reason, the gRPC code, or the kind of connection error.
     pub reason: &'static str,
     /// The human-readable message.
     pub message: String,
@@ -39,7 +39,7 @@ impl Errors {
         self.add_many(error, 1);
     }
 
-    /// Adds `count` errors of the same reason.
+    /// Adds `count` errors with the same reason.
     pub fn add_many(&mut self, error: CallError, count: u64) {
         if count > 0 {
             let (total, _) = self.0.entry(error.reason).or_insert((0, error.message));
@@ -95,7 +95,7 @@ impl Tally {
         }
     }
 
-    /// Records `operations` that took this long together. More than an hour counts as an hour.
+    /// Records one latency sample for a call that completed `operations` operations. The latency is capped at one hour.
     pub fn record(&mut self, operations: u64, latency: Duration) {
         self.operations += operations;
         self.latency_us.saturating_record(micros(latency));

@@ -20,7 +20,7 @@ impl Report {
         "SERVER MEMORY / OP",
     ];
 
-    /// Returns the lines below the table.
+    /// Returns the summary lines that are printed below the table.
     pub fn lines(&self) -> Vec<String> {
         let facts = self.facts.iter().map(|fact| fact.line.clone());
         let mut lines: Vec<String> = facts.filter(|line| !line.is_empty()).collect();
@@ -43,10 +43,10 @@ impl Report {
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
         if self.interrupted {
-            notes.push("the run was interrupted: the results cover the time until then".into());
+            notes.push("the run was interrupted: results are partial".into());
         }
-        if let ServerUsage::Unknown(problem) = &self.server {
-            notes.push(format!("the CPU time and memory of the servers are unknown: {problem}"));
+        if let ServerUsage::Unknown(reason) = &self.server {
+            notes.push(format!("cannot measure server CPU time and memory: {reason}"));
         }
         notes
     }
@@ -126,7 +126,7 @@ mod tests {
         for ms in 1..=100 {
             tally.record(1, Duration::from_millis(ms));
         }
-        tally.record_error(CallError::new("NO_LEADER", "none is known"));
+        tally.record_error(CallError::new("NO_LEADER", "no leader"));
         Report {
             workload: "register",
             parameters: [("clients".to_owned(), Value::from(16))].into_iter().collect(),
@@ -165,7 +165,7 @@ mod tests {
             [
                 "lost 0",
                 "server memory at the end: 981.4 KiB, 981.4 KiB",
-                "failed register operations: 1 with NO_LEADER, first error: none is known",
+                "failed register operations: 1 with NO_LEADER, first error: no leader",
             ]
         );
     }
@@ -176,9 +176,9 @@ mod tests {
             report(ServerUsage::NotRequested).rows()[0][8..],
             ["no --server-pids"; 2]
         );
-        let unknown = report(ServerUsage::Unknown("process 7 has exited".into()));
-        assert_eq!(unknown.rows()[0][8..], ["unknown"; 2]);
-        assert!(unknown.notes()[0].contains("process 7 has exited"));
+        let without_usage = report(ServerUsage::Unknown("process 7 has exited".into()));
+        assert_eq!(without_usage.rows()[0][8..], ["unknown"; 2]);
+        assert!(without_usage.notes()[0].contains("process 7 has exited"));
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn violation_or_lack_of_successes_fails_the_run() {
+    fn run_fails_on_violation_or_zero_successes() {
         let mut with_violation = report(ServerUsage::NotRequested);
         with_violation.violation = Some("1 event was lost".into());
         assert!(

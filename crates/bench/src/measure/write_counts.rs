@@ -16,7 +16,7 @@ pub struct WriteCounts {
 }
 
 impl WriteCounts {
-    /// Creates the counters for this number of writers.
+    /// Creates the counters for the given number of writers.
     pub fn new(writers: usize) -> Arc<Self> {
         Arc::new(Self {
             counts: (0..writers).map(|_| AtomicU64::new(0)).collect(),
@@ -26,7 +26,7 @@ impl WriteCounts {
     }
 
     /// Returns a receiver that is signalled when all writers are done. Call this before the first writer finishes.
-    pub fn wait(&self) -> oneshot::Receiver<()> {
+    pub fn subscribe(&self) -> oneshot::Receiver<()> {
         let (tx, rx) = oneshot::channel();
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner).push(tx);
         rx
@@ -39,7 +39,7 @@ impl WriteCounts {
             let waiters = std::mem::take(&mut *self.waiters.lock().unwrap_or_else(PoisonError::into_inner));
             for tx in waiters {
                 // The receiver may have been dropped because its stream has closed.
-                tx.send(()).ok();
+                let _ = tx.send(());
             }
         }
     }
@@ -57,7 +57,7 @@ mod tests {
     #[tokio::test]
     async fn last_writer_signals_waiting_tasks() {
         let write_counts = WriteCounts::new(2);
-        let mut rx = write_counts.wait();
+        let mut rx = write_counts.subscribe();
         write_counts.finish(1, 7);
         assert!(rx.try_recv().is_err());
         write_counts.finish(0, 5);

@@ -1,4 +1,4 @@
-//! Converts gRPC errors into errors that are counted by reason.
+//! Converts gRPC statuses into [`CallError`]s.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use tonic::Status;
 
 use crate::measure::CallError;
 
-/// The reason is the one in the API's `ErrorInfo`. Without one, it is the gRPC code or the kind of connection error.
+/// Takes the reason from the status's `ErrorInfo`, and falls back to the gRPC code or the kind of connection error.
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
         let error = Error::new("the node", ErrorKind::from_status(&status, Duration::ZERO));

@@ -1,4 +1,4 @@
-//! Opens Roster's watch streams and reads their messages.
+//! Opens Roster's watch streams and decodes their messages.
 
 use futures_util::StreamExt as _;
 use prost::{
@@ -23,11 +23,12 @@ use crate::{
     measure::{CallError, Mark},
 };
 
-/// The field numbers of the record in a change, and of the version, which contains the mark, in a record.
-const RECORD: u32 = 2;
-const VERSION: u32 = 7;
+/// The field number of `Change.instance`.
+const INSTANCE_FIELD: u32 = 2;
+/// The field number of `Instance.version`, where writers store the [`Mark`].
+const VERSION_FIELD: u32 = 7;
 
-/// Opens `count` watches of an empty service, and waits until each has started.
+/// Opens `count` watches on an empty service, and waits until each has started.
 pub(super) async fn open(
     client: &mut RegistryClient<Channel>,
     selector: v1::Selector,
@@ -47,7 +48,9 @@ pub(super) async fn open(
                 watch,
             })),
         };
-        requests.try_send(create).expect("the queue has room for all watches");
+        requests
+            .try_send(create)
+            .expect("the channel has capacity for all watches");
     }
     let mut messages = client.watch_many(ReceiverStream::new(rx)).await?.into_inner();
     let mut open_count = 0;
@@ -59,7 +62,10 @@ pub(super) async fn open(
             Kind::Canceled => return Err(cancel_error(&message)),
             Kind::Snapshot if message.changes.is_empty() => open_count += 1,
             Kind::Snapshot | Kind::Changes | Kind::Unspecified => {
-                return Err(CallError::new("FOREIGN", "another client writes to this run's service"));
+                return Err(CallError::new(
+                    "FOREIGN",
+                    "another client wrote to the benchmark service",
+                ));
             }
             Kind::Progress => {}
         }
@@ -67,7 +73,7 @@ pub(super) async fn open(
     let messages = messages.map(move |message| {
         // Keeps the request side of the stream open.
         let _requests = &requests;
-        Ok(convert(message?))
+        Ok(to_watch_message(message?))
     });
     Ok(messages.boxed())
 }
@@ -96,8 +102,8 @@ pub(super) async fn open_expiry(
             kind,
             changes,
             more,
-        } = convert(message?);
-        let changes = changes.iter().map(|change| instance_number(change, &kind)).collect();
+        } = to_watch_message(message?);
+        let changes = changes.iter().map(|change| instance_index(change, &kind)).collect();
         Ok(WatchMessage {
             watch_id,
             kind,
@@ -108,7 +114,7 @@ pub(super) async fn open_expiry(
     Ok(messages.boxed())
 }
 
-fn convert(message: raw::WatchResponse) -> WatchMessage<Vec<Bytes>> {
+fn to_watch_message(message: raw::WatchResponse) -> WatchMessage<Vec<Bytes>> {
     let kind = match message.kind() {
         Kind::Changes => WatchKind::Changes,
         Kind::Snapshot => WatchKind::Snapshot,
@@ -123,8 +129,8 @@ fn convert(message: raw::WatchResponse) -> WatchMessage<Vec<Bytes>> {
     }
 }
 
-/// Returns the number of an instance that has expired or that is part of a snapshot.
-fn instance_number(change: &[u8], kind: &WatchKind) -> Option<usize> {
+/// Returns the index of an instance that has expired or that is part of a snapshot.
+fn instance_index(change: &[u8], kind: &WatchKind) -> Option<usize> {
     let change = v1::Change::decode(change).ok()?;
     let key = match (kind, change.kind(), change.reason()) {
         (WatchKind::Snapshot, ..) => change.instance?.key?,
@@ -134,13 +140,13 @@ fn instance_number(change: &[u8], kind: &WatchKind) -> Option<usize> {
     key.id.parse().ok()
 }
 
-/// Returns the mark of a record that one of the run's writers has put. A removal contains no record.
+/// Extracts the [`Mark`] from an encoded change. Returns `None` for removals and for records without a valid mark.
 pub(super) fn parse_mark(change: &[u8]) -> Option<Mark> {
-    Mark::read(field(field(change, RECORD)?, VERSION)?)
+    Mark::read(find_field(find_field(change, INSTANCE_FIELD)?, VERSION_FIELD)?)
 }
 
 /// Returns a length-delimited field of an encoded message, without decoding the fields after it.
-fn field(mut message: &[u8], field_number: u32) -> Option<&[u8]> {
+fn find_field(mut message: &[u8], field_number: u32) -> Option<&[u8]> {
     while !message.is_empty() {
         let (tag, wire_type) = decode_key(&mut message).ok()?;
         if wire_type == WireType::LengthDelimited {
@@ -173,7 +179,7 @@ mod tests {
 
     #[test]
     fn deregistration_is_not_an_expiry() {
-        let number = |reason: Reason| {
+        let index_for = |reason: Reason| {
             let change = v1::Change {
                 kind: v1::change::Kind::Remove.into(),
                 removed: Some(v1::InstanceKey {
@@ -183,17 +189,17 @@ mod tests {
                 reason: reason.into(),
                 ..Default::default()
             };
-            instance_number(&change.encode_to_vec(), &WatchKind::Changes)
+            instance_index(&change.encode_to_vec(), &WatchKind::Changes)
         };
-        assert_eq!(number(Reason::Expired), Some(7));
-        assert_eq!(number(Reason::Deregistered), None);
+        assert_eq!(index_for(Reason::Expired), Some(7));
+        assert_eq!(index_for(Reason::Deregistered), None);
     }
 
     #[test]
-    fn mark_is_only_read_from_puts() {
+    fn parse_mark_accepts_only_valid_puts() {
         let mark = Mark {
             writer: 3,
-            number: 41,
+            seq: 41,
             sent_us: 1_234,
         };
         let put = |version: String| v1::Change {
@@ -202,13 +208,13 @@ mod tests {
                 key: Some(v1::InstanceKey::default()),
                 weight: Some(1_000_000),
                 version,
-                tags: vec!["behind".into()],
+                tags: vec!["canary".into()],
                 ..Default::default()
             }),
             revision: 9,
             ..Default::default()
         };
-        assert_eq!(parse_mark(&put(mark.text()).encode_to_vec()), Some(mark));
+        assert_eq!(parse_mark(&put(mark.encode()).encode_to_vec()), Some(mark));
         assert_eq!(parse_mark(&put("1.2.3".into()).encode_to_vec()), None);
         assert_eq!(parse_mark(&put(String::new()).encode_to_vec()), None);
         let removal = v1::Change {
@@ -217,7 +223,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(parse_mark(&removal.encode_to_vec()), None);
-        let bytes = put(mark.text()).encode_to_vec();
+        let bytes = put(mark.encode()).encode_to_vec();
         assert!((0..20).all(|length| parse_mark(&bytes[..length]).is_none()));
     }
 }

@@ -19,7 +19,8 @@ use crate::{
     Failure, Session,
     backend::Backend,
     measure::{
-        Deliveries, Fact, Faults, LiveCounters, OperationStats, Pace, Report, Schedule, Tally, WriteCounts, run_client,
+        Anomalies, Deliveries, Fact, LiveCounters, OperationStats, Pacer, Report, Schedule, Tally, WriteCounts,
+        run_client,
     },
     options::{CommonArgs, DurationArgs, parse_in_range, parse_tasks, usage_error},
     run::{Bench, TaskResults},
@@ -28,8 +29,8 @@ use crate::{
 /// Watches a service while writers change it
 ///
 /// Every watcher receives every write. An operation is the delivery of one change to one watcher. Its latency is the
-/// time from the sending of the write to the arrival of the change. The command fails if changes are lost or delivered
-/// twice. A watcher that is too slow may correctly receive only the latest change of each record (coalesced) or a new
+/// time from sending the write to receiving the change. The command fails if changes are lost or delivered twice. A
+/// watcher that is too slow may legitimately receive only the latest change of each record (coalesced) or a new
 /// snapshot (reset).
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -41,17 +42,16 @@ pub struct WatchBench {
     /// Number of watchers
     #[arg(long, value_name = "W", default_value_t = 1_000, value_parser = parse_watchers)]
     watchers: usize,
-    /// Number of streams over which the watchers are spread, with at most 1,000 on each [default: one for each
-    /// connection]
+    /// Number of streams over which the watchers are spread, with at most 1,000 on each [default: one per connection]
     #[arg(long, value_name = "N", value_parser = parse_tasks)]
     streams: Option<usize>,
-    /// Number of writers, each with one write at a time
+    /// Number of writers, each with one write in flight
     #[arg(long, value_name = "M", default_value_t = 16, value_parser = parse_tasks)]
     writers: usize,
-    /// Number of writes per second, by all writers together [default: unlimited]
+    /// Number of writes per second, across all writers [default: unlimited]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     rate: Option<u32>,
-    /// Number of records that each writer changes in turn
+    /// Number of records that each writer updates round-robin
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = parse_records)]
     records: u64,
     #[command(flatten)]
@@ -64,13 +64,12 @@ fn parse_watchers(text: &str) -> Result<usize, String> {
     parse_in_range(text, 0, WATCHES_PER_NODE_MAX)
 }
 
-/// Parses the number of records of a writer. They must all fit under one lease.
+/// Parses the number of records per writer. A writer uses one lease, so the per-lease instance limit applies.
 fn parse_records(text: &str) -> Result<u64, String> {
     let max = usize::try_from(INSTANCES_PER_LEASE_MAX).unwrap_or(usize::MAX);
     parse_in_range(text, 1, max).map(|records| records as u64)
 }
 
-/// The result of one task.
 enum TaskResult {
     Writer(Box<Tally>),
     Stream(Box<StreamResult>),
@@ -79,15 +78,15 @@ enum TaskResult {
 impl WatchBench {
     pub(super) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         if let Some(streams) = self.streams {
-            self.check(streams)?;
+            self.validate(streams)?;
         }
         let connections = self.common.connections_for(self.writers);
-        let mut bench = Bench::begin(session, &self.common, connections).await?;
+        let mut bench = Bench::connect(session, &self.common, connections).await?;
         let result = self.measure(&mut bench).await;
         bench.finish(result).await
     }
 
-    fn check(&self, streams: usize) -> Result<(), Failure> {
+    fn validate(&self, streams: usize) -> Result<(), Failure> {
         if self.watchers > 0 && streams > self.watchers {
             return usage_error(
                 "--streams",
@@ -95,9 +94,9 @@ impl WatchBench {
             );
         }
         if self.watchers.div_ceil(streams) > WATCHES_PER_STREAM_MAX {
-            let needed = self.watchers.div_ceil(WATCHES_PER_STREAM_MAX);
-            let problem = format!("{} watchers need at least {needed} streams", self.watchers);
-            return usage_error("--streams", problem);
+            let min_streams = self.watchers.div_ceil(WATCHES_PER_STREAM_MAX);
+            let message = format!("{} watchers need at least {min_streams} streams", self.watchers);
+            return usage_error("--streams", message);
         }
         Ok(())
     }
@@ -105,15 +104,15 @@ impl WatchBench {
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let streams = self
             .streams
-            .unwrap_or_else(|| bench.target.connections().min(self.watchers).max(1));
-        self.check(streams)?;
+            .unwrap_or_else(|| bench.target.connection_count().min(self.watchers).max(1));
+        self.validate(streams)?;
         let leases = bench.grant(self.writers, self.duration.lease_ttl()).await?;
         let open_streams = self.open(bench, streams).await?;
         let epoch = Instant::now();
         let counters = LiveCounters::for_tasks(open_streams.len());
-        // The progress shows the deliveries, or the writes if there are no watchers.
+        // The progress line counts deliveries, or writes if there are no watchers.
         let writer_counters = LiveCounters::for_tasks(self.writers);
-        let schedule = Schedule::begin(self.duration.warmup(), self.duration.measured());
+        let schedule = Schedule::begin(self.duration.warmup(), self.duration.measurement());
         let write_counts = WriteCounts::new(self.writers);
         let mut tasks = JoinSet::new();
         for (stream, counters) in open_streams.into_iter().zip(&counters) {
@@ -121,29 +120,29 @@ impl WatchBench {
                 schedule: schedule.clone(),
                 counters: counters.clone(),
                 write_counts: write_counts.clone(),
-                writers_done: write_counts.wait(),
+                writers_done: write_counts.subscribe(),
                 epoch,
                 timeout: bench.timeout,
             };
             tasks.spawn(async move { TaskResult::Stream(Box::new(stream.run(context).await)) });
         }
-        for (number, lease_id) in leases.into_iter().enumerate() {
+        for (index, lease_id) in leases.into_iter().enumerate() {
             let writer = Writer {
-                connection: bench.target.connection(number),
+                connection: bench.target.connection(index),
                 service: bench.service(0),
                 lease_id,
-                number,
-                ring_size: self.records,
+                index,
+                records_per_writer: self.records,
                 epoch,
-                pace: Pace::for_task(number, self.writers, self.rate, epoch),
+                pacer: Pacer::for_task(index, self.writers, self.rate, epoch),
                 write_count: 0,
                 pending_request: None,
             };
             let (schedule, counters, write_counts) =
-                (schedule.clone(), writer_counters[number].clone(), write_counts.clone());
+                (schedule.clone(), writer_counters[index].clone(), write_counts.clone());
             tasks.spawn(async move {
                 let client_result = run_client(writer, schedule, counters).await;
-                write_counts.finish(client_result.caller.number, client_result.caller.write_count);
+                write_counts.finish(client_result.caller.index, client_result.caller.write_count);
                 TaskResult::Writer(Box::new(client_result.measured))
             });
         }
@@ -169,24 +168,24 @@ impl WatchBench {
         let deliveries = Deliveries::new(self.writers, self.records);
         let target = bench.target.clone();
         let watchers = self.watchers;
-        let open_all = try_join_all((0..streams).map(|number| {
-            // The first streams take the remainder.
-            let count = watchers / streams + usize::from(number < watchers % streams);
-            StreamWatchers::open(target.connection(number), count, &service, &deliveries)
+        let open_all = try_join_all((0..streams).map(|index| {
+            // Distribute the remainder over the first streams.
+            let count = watchers / streams + usize::from(index < watchers % streams);
+            StreamWatchers::open(target.connection(index), count, &service, &deliveries)
         }));
         let work = async { open_all.await.map_err(|error| error.failure("watch")) };
-        bench.set_up(&format!("opening watches ({watchers})"), work).await
+        bench.run_phase(&format!("opening watches ({watchers})"), work).await
     }
 
     fn report(&self, bench: &Bench<'_, impl Backend>, streams: usize, results: TaskResults<TaskResult>) -> Report {
         let (mut writes, mut deliveries) = (Tally::new(), Tally::new());
-        let (mut faults, mut canceled_watches) = (Faults::default(), 0);
+        let (mut anomalies, mut canceled_watches) = (Anomalies::default(), 0);
         for result in results.tasks {
             match result {
                 TaskResult::Writer(tally) => writes.merge(*tally),
                 TaskResult::Stream(result) => {
                     deliveries.merge(result.tally);
-                    faults.add(result.faults);
+                    anomalies.add(result.anomalies);
                     canceled_watches += result.canceled_watches;
                 }
             }
@@ -197,7 +196,7 @@ impl WatchBench {
         parameters.insert("writers".into(), self.writers.into());
         parameters.insert("rate_per_second".into(), self.rate.into());
         parameters.insert("records".into(), self.records.into());
-        self.duration.describe(&mut parameters);
+        self.duration.add_parameters(&mut parameters);
         let duration = results.run_info.duration;
         let stats = |name, tally| OperationStats { name, tally, duration };
         let writes = stats("write", writes);
@@ -208,17 +207,20 @@ impl WatchBench {
         report.others.push(writes);
         let line = format!(
             "lost {}, duplicated {}; coalesced {}, resets {}, watches canceled by a node {canceled_watches}",
-            faults.lost, faults.duplicated, faults.coalesced, faults.resets
+            anomalies.lost, anomalies.duplicated, anomalies.coalesced, anomalies.resets
         );
         report.facts = vec![
-            Fact::new("lost_events", faults.lost, line),
-            Fact::new("doubled_events", faults.duplicated, ""),
-            Fact::new("coalesced_events", faults.coalesced, ""),
-            Fact::new("resets", faults.resets, ""),
+            Fact::new("lost_events", anomalies.lost, line),
+            Fact::new("doubled_events", anomalies.duplicated, ""),
+            Fact::new("coalesced_events", anomalies.coalesced, ""),
+            Fact::new("resets", anomalies.resets, ""),
             Fact::new("watchers_ended", canceled_watches, ""),
         ];
-        if faults.lost + faults.duplicated > 0 {
-            let message = format!("{} changes were lost and {} duplicated", faults.lost, faults.duplicated);
+        if anomalies.lost + anomalies.duplicated > 0 {
+            let message = format!(
+                "{} changes were lost and {} duplicated",
+                anomalies.lost, anomalies.duplicated
+            );
             report.violation = Some(message);
         }
         report

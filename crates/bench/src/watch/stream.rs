@@ -10,10 +10,9 @@ use tokio::sync::oneshot;
 
 use crate::{
     backend::{Connection, Responses, WatchKind, WatchMessage},
-    measure::{CallError, Deliveries, Faults, LiveCounters, Schedule, Tally, WriteCounts, micros},
+    measure::{Anomalies, CallError, Deliveries, LiveCounters, Schedule, Tally, WriteCounts, micros},
 };
 
-/// One watch of the stream.
 #[derive(Debug)]
 struct Watcher {
     deliveries: Deliveries,
@@ -31,7 +30,7 @@ pub(super) struct StreamWatchers<C: Connection> {
 #[derive(Debug)]
 pub(super) struct StreamResult {
     pub(super) tally: Tally,
-    pub(super) faults: Faults,
+    pub(super) anomalies: Anomalies,
     /// The number of watches that were canceled by their node.
     pub(super) canceled_watches: u64,
 }
@@ -43,17 +42,14 @@ pub(super) struct StreamContext {
     pub(super) counters: Arc<LiveCounters>,
     pub(super) write_counts: Arc<WriteCounts>,
     pub(super) writers_done: oneshot::Receiver<()>,
-    /// The time from which the timestamps in marks are counted.
+    /// The reference time for `Mark::sent_us`.
     pub(super) epoch: Instant,
     /// The maximum time to wait for the last changes after all writers are done.
     pub(super) timeout: Duration,
 }
 
 impl<C: Connection> StreamWatchers<C> {
-    /// Opens `count` watches of an empty service, and waits until each has started.
-    ///
-    /// # Errors
-    /// The node rejects a watch, or the service isn't empty.
+    /// Opens `count` watches on an empty service, and waits until each has started.
     pub(super) async fn open(
         mut connection: C,
         count: usize,
@@ -119,13 +115,13 @@ impl<C: Connection> StreamWatchers<C> {
                 tally.record_error(error.clone());
                 return;
             }
-            WatchKind::Snapshot => watcher.deliveries.snapshot(),
+            WatchKind::Snapshot => watcher.deliveries.start_snapshot(),
             WatchKind::Changes => {}
             WatchKind::Progress => return,
         }
         let now = Instant::now();
         let now_us = micros(now - context.epoch);
-        let counts_from_us = micros(context.schedule.measured_from() - context.epoch);
+        let measurement_start_us = micros(context.schedule.measured_from() - context.epoch);
         let mut new_changes = 0;
         for mark in C::marks(&message.changes) {
             let Some(mark) = mark else {
@@ -135,16 +131,16 @@ impl<C: Connection> StreamWatchers<C> {
                 ));
                 continue;
             };
-            if watcher.deliveries.put(mark) {
+            if watcher.deliveries.record(mark) {
                 new_changes += 1;
-                if mark.sent_us >= counts_from_us {
+                if mark.sent_us >= measurement_start_us {
                     tally.record(1, Duration::from_micros(now_us.saturating_sub(mark.sent_us)));
                 }
             }
         }
         context.counters.record(new_changes);
         if !message.more {
-            watcher.deliveries.end_step();
+            watcher.deliveries.finish_step();
         }
     }
 
@@ -165,16 +161,16 @@ impl<C: Connection> StreamWatchers<C> {
     fn into_result(self, tally: Tally, write_counts: Option<&[u64]>) -> StreamResult {
         let mut result = StreamResult {
             tally,
-            faults: Faults::default(),
+            anomalies: Anomalies::default(),
             canceled_watches: 0,
         };
         for watcher in self.watchers {
-            result.faults.add(watcher.deliveries.faults);
+            result.anomalies.add(watcher.deliveries.anomalies);
             if watcher.is_canceled {
                 // The node canceled the watch, so the missing changes don't count as lost.
                 result.canceled_watches += 1;
             } else if let Some(write_counts) = write_counts {
-                result.faults.lost += watcher.deliveries.missing(write_counts);
+                result.anomalies.lost += watcher.deliveries.missing(write_counts);
             }
         }
         result

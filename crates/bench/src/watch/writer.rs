@@ -1,45 +1,43 @@
-//! The writers of the watch workload. Each has a ring of records and changes them in turn.
+//! The writers of the watch workload. Each writer updates a fixed set of records round-robin.
 
 use std::time::Instant;
 
 use crate::{
     backend::{Connection, Lease},
-    measure::{CallError, Caller, Mark, Pace, Schedule, micros},
+    measure::{CallError, Caller, Mark, Pacer, Schedule, micros},
 };
 
-/// A writer with its ring of records.
 pub(super) struct Writer<C: Connection> {
     pub(super) connection: C,
     pub(super) service: String,
     pub(super) lease_id: i64,
-    pub(super) number: usize,
-    /// The number of records in the ring.
-    pub(super) ring_size: u64,
-    /// The time from which the timestamps in marks are counted.
+    pub(super) index: usize,
+    pub(super) records_per_writer: u64,
+    /// The reference time for `Mark::sent_us`.
     pub(super) epoch: Instant,
-    pub(super) pace: Pace,
+    pub(super) pacer: Pacer,
     /// The number of acknowledged writes.
     pub(super) write_count: u64,
-    /// The last write, if it failed. It is repeated unchanged until it is acknowledged, so that no number is skipped.
+    /// A failed write. It is retried unchanged until it succeeds, so that no sequence number is skipped.
     pub(super) pending_request: Option<C::Registration>,
 }
 
 impl<C: Connection> Writer<C> {
     fn next_write(&self) -> C::Registration {
         let mark = Mark {
-            writer: self.number,
-            number: self.write_count,
+            writer: self.index,
+            seq: self.write_count,
             sent_us: micros(self.epoch.elapsed()),
         };
-        let id = format!("{}-{}", self.number, self.write_count % self.ring_size);
+        let id = format!("{}-{}", self.index, self.write_count % self.records_per_writer);
         self.connection
-            .registration(&self.service, id, Some(mark.text()), Lease::Shared(self.lease_id))
+            .registration(&self.service, id, Some(mark.encode()), Lease::Shared(self.lease_id))
     }
 }
 
 impl<C: Connection> Caller for Writer<C> {
     async fn prepare(&mut self, schedule: &Schedule) -> Result<(), CallError> {
-        self.pace.tick(schedule).await;
+        self.pacer.tick(schedule).await;
         Ok(())
     }
 

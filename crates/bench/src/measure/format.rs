@@ -20,7 +20,7 @@ pub fn rate(per_second: f64) -> String {
     }
 }
 
-/// Formats a time in microseconds with three significant digits.
+/// Formats a duration, given in microseconds, with three significant digits.
 pub fn time(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),
@@ -40,7 +40,7 @@ pub fn bytes(size: i64) -> String {
     }
 }
 
-/// Converts a size to a signed number, for differences.
+/// Converts a size to `i64`, so that sizes can be subtracted.
 pub fn signed(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_rounded_for_people() {
+    fn values_are_rounded_for_display() {
         for (us, text) in [
             (0, "0 µs"),
             (999, "999 µs"),
