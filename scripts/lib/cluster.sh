@@ -1,7 +1,7 @@
-# Runs three nodes on this machine, for the demo, for scripts/up and for the README's tests.
+# Runs a cluster on this machine, for the demo, scripts/up, scripts/bench-compare and the README's tests.
 #
 # cluster_plan DIR [BASE]  assigns ports (from BASE on, or free ones) and directories to the nodes. Sets CLUSTER_DIR,
-#                          CLUSTER_ENDPOINTS, CLUSTER_CLIENT_ADDRESS[1..3] and CLUSTER_PEER_ADDRESS[1..3]
+#                          CLUSTER_ENDPOINTS, CLUSTER_CLIENT_ADDRESS[N] and CLUSTER_PEER_ADDRESS[N]
 # cluster_start N          starts node N; its process id is in CLUSTER_PID[N] and in DIR/nN.pid
 # cluster_wait NODES...    waits until each of these nodes answers linearizable reads
 # cluster_kill N           kills node N with kill -9
@@ -14,6 +14,10 @@ CLUSTER_START_WITHIN_S=30
 # A node exits within 10 s after SIGTERM.
 CLUSTER_STOP_WITHIN_S=15
 CLUSTER_PID=()
+# Callers may change these three settings. With setsid, Ctrl-C only reaches the script, which then stops the nodes.
+CLUSTER_NODES=3
+CLUSTER_FLAGS=()
+CLUSTER_WRAPPER=(setsid)
 
 free_ports() {
   python3 - "$1" <<'PYTHON'
@@ -31,14 +35,14 @@ cluster_plan() {
   CLUSTER_DIR=$1
   local base=${2:-} ports node
   if [ -n "$base" ]; then
-    ports=("$base" $((base + 1)) $((base + 2)) $((base + 100)) $((base + 101)) $((base + 102)))
+    mapfile -t ports < <(seq "$base" $((base + CLUSTER_NODES - 1)); seq $((base + 100)) $((base + CLUSTER_NODES + 99)))
   else
-    read -r -a ports <<<"$(free_ports 6)"
+    read -r -a ports <<<"$(free_ports $((2 * CLUSTER_NODES)))"
   fi
   CLUSTER_CLIENT_ADDRESS=('') CLUSTER_PEER_ADDRESS=('') CLUSTER_INITIAL='' CLUSTER_ENDPOINTS=''
-  for node in 1 2 3; do
+  for node in $(seq "$CLUSTER_NODES"); do
     CLUSTER_CLIENT_ADDRESS[node]=127.0.0.1:${ports[node - 1]}
-    CLUSTER_PEER_ADDRESS[node]=127.0.0.1:${ports[node + 2]}
+    CLUSTER_PEER_ADDRESS[node]=127.0.0.1:${ports[CLUSTER_NODES + node - 1]}
     CLUSTER_INITIAL+=${CLUSTER_INITIAL:+,}n$node=${CLUSTER_PEER_ADDRESS[node]}
     CLUSTER_ENDPOINTS+=${CLUSTER_ENDPOINTS:+,}${CLUSTER_CLIENT_ADDRESS[node]}
   done
@@ -47,10 +51,9 @@ cluster_plan() {
 
 cluster_start() {
   local node=$1
-  # In a separate session, so that Ctrl-C only reaches the script, which then stops the nodes.
-  setsid "$ROSTER_BIN" server --name "n$node" --data-dir "$CLUSTER_DIR/n$node" \
+  "${CLUSTER_WRAPPER[@]}" "$ROSTER_BIN" server --name "n$node" --data-dir "$CLUSTER_DIR/n$node" \
     --client-addr "${CLUSTER_CLIENT_ADDRESS[node]}" --peer-addr "${CLUSTER_PEER_ADDRESS[node]}" \
-    --initial-cluster "$CLUSTER_INITIAL" >>"$CLUSTER_DIR/n$node.log" 2>&1 </dev/null &
+    --initial-cluster "$CLUSTER_INITIAL" "${CLUSTER_FLAGS[@]}" >>"$CLUSTER_DIR/n$node.log" 2>&1 </dev/null &
   CLUSTER_PID[node]=$!
   echo $! >"$CLUSTER_DIR/n$node.pid"
 }

@@ -18,6 +18,11 @@ die() {
   exit 1
 }
 
+# usage: prints the comment at the top of the running script. The path is resolved now, before the script changes its
+# directory.
+SAY_SCRIPT=$(realpath -m -- "$0")
+usage() { sed -n '1d; /^#/!q; s/^# \{0,1\}//p' "$SAY_SCRIPT"; }
+
 # The exit code of a stage that can't run on this machine. It must have printed the reason.
 STAGE_SKIPPED=77
 

@@ -421,19 +421,6 @@ impl Raft {
         tokio::time::timeout(timeout, handed_over).await.is_ok()
     }
 
-    /// Starts a snapshot, unless one is being built.
-    ///
-    /// # Errors
-    /// The node is shutting down, or has failed.
-    pub async fn trigger_snapshot(&self) -> Result<(), ProposeError> {
-        self.0
-            .core
-            .trigger()
-            .snapshot()
-            .await
-            .map_err(|_stopped| ProposeError::ShuttingDown)
-    }
-
     /// Returns a receiver for the error after which the process must exit. See [`RaftOptions::fatal`].
     #[must_use]
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {

@@ -114,11 +114,7 @@ impl Raft {
     ///
     /// # Errors
     /// The request is malformed, or the node is shutting down.
-    pub async fn serve_vote(
-        &self,
-        from: NodeId,
-        request: internal::VoteRequest,
-    ) -> Result<internal::VoteResponse, Status> {
+    async fn serve_vote(&self, from: NodeId, request: internal::VoteRequest) -> Result<internal::VoteResponse, Status> {
         self.check_running()?;
         let vote = codec::vote_from_proto(request.vote.as_ref())?;
         check_sender(from, &vote)?;
@@ -142,7 +138,7 @@ impl Raft {
 
     /// Appends the leader's records. Responds to each append when it is durable, in the order of the requests. The
     /// stream closes after the first append that is rejected.
-    pub fn serve_append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
+    fn serve_append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
         let window = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
         let problem = Arc::new(Mutex::new(None));
         let disk_is_full = CancellationToken::new();
@@ -188,7 +184,7 @@ impl Raft {
     /// # Errors
     /// The snapshot is damaged or doesn't fit on the disk, another one is being received, or the node is shutting down.
     /// The node's state is unchanged in these cases.
-    pub async fn serve_snapshot(
+    async fn serve_snapshot(
         &self,
         from: NodeId,
         mut chunks: MessageStream<SnapshotChunk>,
@@ -254,7 +250,7 @@ impl Raft {
     /// Handles `Hello` from a member that has started. If this node leads, it sends the log to the member
     /// immediately instead of waiting for the delay after a failed attempt. If there is no leader, an election may
     /// succeed now.
-    pub async fn serve_greeting(&self, from: NodeId) {
+    async fn serve_greeting(&self, from: NodeId) {
         if self.check_running().is_err() || self.member(from).is_none() {
             return;
         }
@@ -288,7 +284,7 @@ impl Raft {
     ///
     /// # Errors
     /// The request is malformed, or the node is shutting down.
-    pub async fn serve_transfer(
+    async fn serve_transfer(
         &self,
         from: NodeId,
         request: &internal::TransferLeaderRequest,

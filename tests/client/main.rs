@@ -4,7 +4,7 @@
 mod calls;
 mod commands;
 mod holding;
-#[path = "../loopback/mod.rs"]
+#[path = "../harness/loopback.rs"]
 mod loopback;
 mod node;
 mod registry;

@@ -16,7 +16,7 @@ use roster::{
 };
 
 use crate::{
-    harness::{Cluster, TIMEOUT, eventually},
+    harness::in_process::{Cluster, Settings, TIMEOUT, eventually},
     writes::checked,
 };
 
@@ -44,19 +44,16 @@ fn format_error() -> String {
 
 /// Starts three nodes that support the newer format.
 async fn newer_cluster() -> Cluster {
-    let mut cluster = Cluster::stopped(3);
-    cluster.format = NEWER;
-    cluster.kept_behind_snapshot = 10;
-    for at in 0..3 {
-        cluster.start(at).await;
-    }
-    cluster.node(0).raft.initialize(cluster.members()).await.unwrap();
-    cluster
+    let settings = Settings {
+        format: NEWER,
+        ..Settings::short_log(10)
+    };
+    Cluster::with_settings(3, settings).await
 }
 
 /// Starts a node that supports only the current format, and returns the error with which it stops.
 async fn older_node_error(cluster: &mut Cluster, at: usize) -> String {
-    cluster.format = FORMAT;
+    cluster.settings.format = FORMAT;
     match cluster.try_start(at).await {
         Err(StartError::Fatal(reason)) => return reason,
         Err(error) => panic!("{error}"),
@@ -68,13 +65,8 @@ async fn older_node_error(cluster: &mut Cluster, at: usize) -> String {
 }
 
 async fn snapshot(cluster: &Cluster, at: usize, index: LogIndex) {
-    let raft = &cluster.node(at).raft;
-    raft.trigger_snapshot().await.unwrap();
-    eventually("the log is purged through the snapshot", async || {
-        let purged = raft.status().purged_index;
-        purged.filter(|purged| *purged >= index)
-    })
-    .await;
+    cluster.provoke_snapshot(at).await;
+    cluster.node(at).wait_until_purged(index).await;
 }
 
 #[tokio::test]
@@ -88,7 +80,7 @@ async fn older_node_stops_at_newer_format_from_leader() {
     assert_eq!(cluster.node(follower).hub.view().state.instance_count(), 0);
 
     cluster.kill(follower);
-    cluster.format = NEWER;
+    cluster.settings.format = NEWER;
     cluster.start(follower).await;
     let last = cluster.register(5..10).await;
     cluster.assert_equal_states_at(last).await;
@@ -124,15 +116,15 @@ async fn older_node_stops_at_newer_format_in_its_snapshot() {
         .arg("--data-dir")
         .arg(cluster.folder(follower))
         .kill_on_drop(true);
-    let said = eventually("the data directory is released", async || {
-        let ended = tokio::time::timeout(TIMEOUT, server.output()).await;
-        let ended = ended.expect("the server exits").unwrap();
-        assert_eq!(ended.status.code(), Some(1));
-        let said = String::from_utf8(ended.stderr).unwrap();
-        (!said.contains("in use by")).then_some(said)
+    let stderr = eventually("the data directory is released", async || {
+        let result = tokio::time::timeout(TIMEOUT, server.output()).await;
+        let result = result.expect("the server exits").unwrap();
+        assert_eq!(result.status.code(), Some(1));
+        let stderr = String::from_utf8(result.stderr).unwrap();
+        (!stderr.contains("in use by")).then_some(stderr)
     })
     .await;
-    assert!(said.contains(&format_error()), "{said}");
+    assert!(stderr.contains(&format_error()), "{stderr}");
 }
 
 #[tokio::test]
@@ -177,7 +169,7 @@ async fn format_rises_once_all_nodes_support_it() {
     let mut cluster = newer_cluster().await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
-    cluster.format = FORMAT;
+    cluster.settings.format = FORMAT;
     cluster.start(follower).await;
     let mut nodes: Vec<Node> = (0..3).map(|at| cluster.registry_node(at, FORMAT_DELAY)).collect();
     wait_for_format_checks(&cluster).await;
@@ -186,7 +178,7 @@ async fn format_rises_once_all_nodes_support_it() {
     cluster.commit(format_max(FORMAT)).await;
     nodes.remove(follower).shut_down().await;
     cluster.kill(follower);
-    cluster.format = NEWER;
+    cluster.settings.format = NEWER;
     cluster.start(follower).await;
     nodes.push(cluster.registry_node(follower, FORMAT_DELAY));
     wait_for_format_checks(&cluster).await;

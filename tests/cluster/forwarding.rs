@@ -35,7 +35,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use crate::loopback;
+use crate::harness::loopback;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TERM: Term = Term(3);
@@ -44,15 +44,15 @@ const TERM: Term = Term(3);
 /// that sent greetings.
 #[derive(Clone)]
 struct Leader {
-    may_answer: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     requests: Arc<Mutex<Vec<u64>>>,
     greetings: Arc<Mutex<Vec<NodeId>>>,
 }
 
 impl Leader {
-    fn new(may_answer: usize) -> Self {
+    fn new(permits: usize) -> Self {
         Self {
-            may_answer: Arc::new(Semaphore::new(may_answer)),
+            permits: Arc::new(Semaphore::new(permits)),
             requests: Arc::default(),
             greetings: Arc::default(),
         }
@@ -66,9 +66,9 @@ impl ForwardHandler for Leader {
             _ => request.term,
         };
         self.requests.lock().unwrap().push(number);
-        let may_answer = Arc::clone(&self.may_answer);
+        let permits = Arc::clone(&self.permits);
         async move {
-            may_answer.acquire().await.unwrap().forget();
+            permits.acquire().await.unwrap().forget();
             ForwardResponse {
                 seq: request.seq,
                 response: Some(Response::ReadIndex(number)),
@@ -160,7 +160,7 @@ impl Port {
                 Ok(listener) => break listener,
                 Err(error) => assert!(start.elapsed() < TIMEOUT, "{error}"),
             }
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(5));
         };
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -231,12 +231,12 @@ async fn requests_arrive_in_call_order() {
     let leader = Leader::new(1_000);
     let port = Port::open("127.0.0.1:0", &leader, true);
     let peers = peers(&port.address, cluster());
-    let asked: Vec<_> = (0..500)
+    let pending: Vec<_> = (0..500)
         .map(|number| peers.forward(NodeId(2), TERM, numbered(number), TIMEOUT))
         .collect();
     // The order of polling must not matter.
-    let answers = join_all(asked.into_iter().rev()).await;
-    for (number, answer) in (0..500).rev().zip(answers) {
+    let responses = join_all(pending.into_iter().rev()).await;
+    for (number, answer) in (0..500).rev().zip(responses) {
         assert_eq!(answer.unwrap().response, Response::ReadIndex(number));
     }
     assert!(leader.requests.lock().unwrap().is_sorted());
@@ -248,14 +248,14 @@ async fn broken_connection_makes_request_unknown() {
     let port = Port::open("127.0.0.1:0", &leader, true);
     let address = port.address.clone();
     let peers = peers(&address, cluster());
-    let asked = tokio::spawn(peers.forward(NodeId(2), TERM, read_index(), TIMEOUT));
+    let pending = tokio::spawn(peers.forward(NodeId(2), TERM, read_index(), TIMEOUT));
     let start = Instant::now();
     while leader.requests.lock().unwrap().is_empty() {
         assert!(start.elapsed() < TIMEOUT);
         tokio::task::yield_now().await;
     }
     drop(port);
-    let error = asked.await.unwrap().unwrap_err();
+    let error = pending.await.unwrap().unwrap_err();
     assert!(matches!(error, PeerError::Broken), "{error:?}");
 
     let leader = Leader::new(10);
@@ -310,7 +310,7 @@ async fn only_members_of_the_cluster_accept_requests() {
     let error = peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
     assert!(leader.requests.lock().unwrap().is_empty());
-    // The node answers Hello and Found requests nevertheless.
+    // The node answers Hello and Bootstrap requests nevertheless.
     assert_eq!(peers.hello(&early.address).await.unwrap().name, "not n1");
     peers
         .bootstrap(&early.address, BootstrapRequest::default())
@@ -343,16 +343,16 @@ async fn requests_beyond_the_queue_limit_fail_immediately() {
     let leader = Leader::new(0);
     let port = Port::open("127.0.0.1:0", &leader, true);
     let peers = peers(&port.address, cluster());
-    let mut asked = Vec::new();
-    let refused = loop {
-        assert!(asked.len() < 100_000, "the queue is unbounded");
+    let mut pending = Vec::new();
+    let rejection = loop {
+        assert!(pending.len() < 100_000, "the queue is unbounded");
         let mut next = Box::pin(peers.forward(NodeId(2), TERM, read_index(), TIMEOUT));
         match (&mut next).now_or_never() {
-            Some(refused) => break refused.unwrap_err(),
-            None => asked.push(next),
+            Some(rejection) => break rejection.unwrap_err(),
+            None => pending.push(next),
         }
     };
-    assert!(matches!(refused, PeerError::Full), "{refused:?}");
+    assert!(matches!(rejection, PeerError::Full), "{rejection:?}");
 }
 
 #[tokio::test]

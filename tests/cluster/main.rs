@@ -5,13 +5,13 @@
 
 mod format_upgrade;
 mod forwarding;
+#[path = "../harness/mod.rs"]
 mod harness;
-#[path = "../loopback/mod.rs"]
-mod loopback;
 mod nodes;
 mod regressions;
 mod replication;
 #[allow(dead_code, reason = "the tests of `service` use the rest")]
 #[path = "../service/support.rs"]
 mod support;
-mod writes;
+
+use harness::{in_process::TIMEOUT, writes};

@@ -11,38 +11,28 @@ use std::{path::Path, time::Duration};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::Rng as _;
 use roster::{
     model::{LogIndex, NodeId, Scope, Selector, Term},
+    peer::Consensus as _,
     watch::Start,
     wire::internal::{self, SnapshotChunk, SnapshotHead, snapshot_chunk::Chunk},
 };
 
 use crate::{
-    harness::{Cluster, eventually},
+    harness::{
+        in_process::{Cluster, Settings, eventually},
+        seeded_rng,
+    },
     writes::register_entry,
 };
 
-/// Starts three nodes that keep little log, so that a restarted node needs a snapshot.
-async fn cluster_with_short_log() -> Cluster {
-    let mut cluster = Cluster::stopped(3);
-    cluster.kept_behind_snapshot = 10;
-    for at in 0..3 {
-        cluster.start(at).await;
-    }
-    cluster.node(0).raft.initialize(cluster.members()).await.unwrap();
-    cluster
-}
-
-/// Writes a snapshot at the leader, and waits until the log is purged beyond `index`.
-async fn purge_beyond(cluster: &Cluster, index: LogIndex) {
+/// Makes the leader take a snapshot, and waits until its log is purged beyond `index`. Returns the last log index.
+async fn purge_beyond(cluster: &Cluster, index: LogIndex) -> LogIndex {
     let (leader, _) = cluster.leader().await;
-    let raft = &cluster.node(leader).raft;
-    raft.trigger_snapshot().await.unwrap();
-    eventually("the log is purged", async || {
-        raft.status().purged_index.filter(|purged| *purged > index)
-    })
-    .await;
+    let last = cluster.provoke_snapshot(leader).await;
+    cluster.node(leader).wait_until_purged(index).await;
+    last
 }
 
 /// Returns the bytes of the only snapshot in a data directory.
@@ -75,51 +65,52 @@ async fn send(cluster: &Cluster, to: usize, from: NodeId, term: Term, bytes: &[u
         .chain(pieces)
         .map(|chunk| Ok(SnapshotChunk { chunk: Some(chunk) }))
         .collect();
-    let taken = cluster
+    let result = cluster
         .node(to)
         .raft
-        .serve_snapshot(from, stream::iter(chunks).boxed())
+        .install_snapshot(from, stream::iter(chunks).boxed())
         .await;
-    taken.is_ok()
+    result.is_ok()
 }
 
 #[tokio::test]
 async fn damaged_snapshot_is_rejected() {
-    let cluster = cluster_with_short_log().await;
+    let cluster = Cluster::with_settings(3, Settings::short_log(10)).await;
     let last = cluster.register(0..200).await;
     cluster.assert_equal_states_at(last).await;
-    purge_beyond(&cluster, LogIndex(100)).await;
+    cluster.provoke_snapshot(0).await;
+    for node in cluster.running() {
+        node.wait_until_purged(LogIndex(100)).await;
+    }
     let (leader, term) = cluster.leader().await;
     let follower = cluster.follower().await;
     let sender = cluster.node(leader).node_id;
-    let sound = snapshot_in(&cluster.folder(leader));
+    let intact = snapshot_in(&cluster.folder(leader));
     let before = cluster.node(follower).content();
 
-    let seed: u64 = rand::random();
-    println!("seed {seed}");
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut random = seeded_rng();
     for _ in 0..40 {
-        let mut damaged = sound.clone();
+        let mut damaged = intact.clone();
         // The length of the metadata must stay correct, because the head of the transfer contains the metadata.
         let at = random.random_range(4..damaged.len());
         damaged[at] ^= 1 << random.random_range(0..8);
         assert!(
-            !send(&cluster, follower, sender, term, &damaged, sound.len()).await,
+            !send(&cluster, follower, sender, term, &damaged, intact.len()).await,
             "accepted a flipped bit in byte {at} of {}",
-            sound.len()
+            intact.len()
         );
     }
     for _ in 0..10 {
-        let cut = random.random_range(2_000..sound.len());
+        let cut = random.random_range(2_000..intact.len());
         assert!(
-            !send(&cluster, follower, sender, term, &sound[..cut], sound.len()).await,
+            !send(&cluster, follower, sender, term, &intact[..cut], intact.len()).await,
             "accepted {cut} of {} bytes",
-            sound.len()
+            intact.len()
         );
     }
     assert_eq!(cluster.node(follower).content(), before);
     assert!(
-        send(&cluster, follower, sender, term, &sound, sound.len()).await,
+        send(&cluster, follower, sender, term, &intact, intact.len()).await,
         "rejected the intact snapshot"
     );
     let last = cluster.register(200..210).await;
@@ -130,13 +121,8 @@ async fn damaged_snapshot_is_rejected() {
 async fn killed_follower_never_mixes_two_states() {
     const ROUNDS: u64 = 15;
     const WRITES: u64 = 120;
-    let seed: u64 = std::env::var("ROSTER_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-        .unwrap_or_else(rand::random);
-    println!("ROSTER_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = cluster_with_short_log().await;
+    let mut random = seeded_rng();
+    let mut cluster = Cluster::with_settings(3, Settings::short_log(10)).await;
     let mut last = cluster.register(0..WRITES).await;
     cluster.assert_equal_states_at(last).await;
     let follower = cluster.follower().await;
@@ -145,7 +131,7 @@ async fn killed_follower_never_mixes_two_states() {
         let before = cluster.node(follower).hub.view().state.revision();
         cluster.kill(follower);
         last = cluster.register(round * WRITES..(round + 1) * WRITES).await;
-        purge_beyond(&cluster, LogIndex(last.0 - 50)).await;
+        last = purge_beyond(&cluster, LogIndex(last.0 - 50)).await;
         cluster.start(follower).await;
         // The snapshot may be anywhere between the first connection and the end of the installation.
         tokio::time::sleep(Duration::from_micros(random.random_range(0..500_000))).await;

@@ -12,14 +12,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::Rng as _;
 use roster::{
     model::{LogIndex, NodeId, Revision, Term},
+    peer::Consensus as _,
     raft::{DiskSpace, ProposeError, ReadIndexError, Role},
 };
 
 use crate::{
-    harness::{Cluster, eventually, number_of},
+    harness::{
+        copy_dir,
+        in_process::{Cluster, Settings, eventually},
+        seeded_rng,
+    },
     writes::register_entry,
 };
 
@@ -85,31 +90,28 @@ async fn greeting_makes_leader_reconnect_immediately() {
     cluster.register(10..20).await;
     let (leader, _) = cluster.leader().await;
     let (leader, greeting) = (&cluster.node(leader).raft, cluster.members()[follower].node_id);
-    let mut took = Vec::new();
+    let mut duration = Vec::new();
     for _ in 0..GREETINGS {
-        let (before, began) = (cluster.connection_attempts.load(Ordering::Relaxed), Instant::now());
-        leader.serve_greeting(greeting).await;
+        let (before, started_at) = (cluster.connection_attempts.load(Ordering::Relaxed), Instant::now());
+        leader.greeted(greeting).await;
         eventually("heartbeats and the log stream connect", async || {
             (cluster.connection_attempts.load(Ordering::Relaxed) >= before + 2).then_some(())
         })
         .await;
-        took.push(began.elapsed());
+        duration.push(started_at.elapsed());
     }
     // Without the greeting, the next heartbeat would follow after up to 100 ms, and the log stream after 50 to 200 ms.
-    took.sort();
-    assert!(took[GREETINGS / 2] < Duration::from_millis(30), "{took:?}");
+    duration.sort();
+    assert!(duration[GREETINGS / 2] < Duration::from_millis(30), "{duration:?}");
 }
 
 #[tokio::test]
 async fn greeting_starts_election_without_leader() {
-    let mut cluster = Cluster::stopped(3);
-    // No election timeout ends during the test.
-    cluster.timings.election_min = Duration::from_secs(3_600);
-    cluster.timings.election_max = Duration::from_secs(4_000);
-    for at in 0..3 {
-        cluster.start(at).await;
-    }
-    cluster.node(0).raft.initialize(cluster.members()).await.unwrap();
+    let mut settings = Settings::default();
+    // No election timeout expires during the test.
+    settings.timings.election_min = Duration::from_secs(3_600);
+    settings.timings.election_max = Duration::from_secs(4_000);
+    let mut cluster = Cluster::with_settings(3, settings).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
     for at in 0..3 {
@@ -119,14 +121,14 @@ async fn greeting_starts_election_without_leader() {
         cluster.start(at).await;
     }
     assert_eq!(cluster.node(2).raft.leadership().borrow().leader, None);
-    cluster.node(2).raft.serve_greeting(NodeId(2)).await;
+    cluster.node(2).raft.greeted(NodeId(2)).await;
     let (leader, term) = cluster.leader().await;
     assert_eq!(leader, 2);
 
     // While there is a leader, a greeting starts no election.
     cluster.start(0).await;
     for at in [0, 1, 2] {
-        cluster.node(at).raft.serve_greeting(NodeId(1)).await;
+        cluster.node(at).raft.greeted(NodeId(1)).await;
     }
     let last = cluster.register(10..20).await;
     cluster.assert_equal_states_at(last).await;
@@ -135,29 +137,16 @@ async fn greeting_starts_election_without_leader() {
 
 #[tokio::test]
 async fn follower_behind_purged_log_receives_snapshot() {
-    let mut cluster = Cluster::stopped(3);
-    cluster.kept_behind_snapshot = 10;
-    for at in 0..3 {
-        cluster.start(at).await;
-    }
-    cluster.node(0).raft.initialize(cluster.members()).await.unwrap();
+    let mut cluster = Cluster::with_settings(3, Settings::short_log(10)).await;
     let before = cluster.register(0..100).await;
     cluster.assert_equal_states_at(before).await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
 
-    let last = cluster.register(100..1_000).await;
+    cluster.register(100..1_000).await;
     let (leader, _) = cluster.leader().await;
-    cluster.node(leader).raft.trigger_snapshot().await.unwrap();
-    eventually("the log that the follower needs is purged", async || {
-        cluster
-            .node(leader)
-            .raft
-            .status()
-            .purged_index
-            .filter(|purged| *purged > before)
-    })
-    .await;
+    let last = cluster.provoke_snapshot(leader).await;
+    cluster.node(leader).wait_until_purged(before).await;
     cluster.start(follower).await;
     cluster.assert_equal_states_at(last).await;
     eventually("the follower reports its snapshot", async || {
@@ -177,7 +166,7 @@ async fn follower_behind_purged_log_receives_snapshot() {
     cluster.assert_equal_states_at(last).await;
 
     // A snapshot that was replaced must not stay on the disk because its file is still open.
-    cluster.node(follower).raft.trigger_snapshot().await.unwrap();
+    cluster.provoke_snapshot(follower).await;
     eventually("a newer snapshot", async || {
         let newest = cluster.node(follower).raft.status().snapshot_index;
         newest.filter(|newest| *newest >= last)
@@ -224,11 +213,11 @@ async fn killed_leader_is_replaced_quickly() {
     cluster.kill(leader);
     let killed = Instant::now();
     let (_, next) = cluster.leader().await;
-    let took = killed.elapsed();
-    println!("a new leader after {took:?}");
+    let duration = killed.elapsed();
+    println!("a new leader after {duration:?}");
     assert!(next > term);
     // It takes half a second on an idle machine.
-    assert!(took < Duration::from_secs(5), "{took:?}");
+    assert!(duration < Duration::from_secs(5), "{duration:?}");
     let last = cluster.register(50..60).await;
     cluster.assert_equal_states_at(last).await;
 }
@@ -238,23 +227,23 @@ async fn proposal_for_another_term_is_rejected() {
     let cluster = Cluster::of(3).await;
     let (leader, term) = cluster.leader().await;
     for other in [Term(term.0 - 1), Term(term.0 + 1)] {
-        let refused = cluster
+        let rejected = cluster
             .node(leader)
             .raft
             .propose(other, register_entry(7))
             .await
             .unwrap_err();
-        assert!(matches!(refused, ProposeError::NotLeader { .. }), "{refused:?}");
+        assert!(matches!(rejected, ProposeError::NotLeader { .. }), "{rejected:?}");
     }
     let follower = cluster.follower().await;
-    let refused = cluster
+    let rejected = cluster
         .node(follower)
         .raft
         .propose(term, register_entry(7))
         .await
         .unwrap_err();
     let leader = cluster.node(leader).node_id;
-    assert_eq!(refused, ProposeError::NotLeader { leader: Some(leader) });
+    assert_eq!(rejected, ProposeError::NotLeader { leader: Some(leader) });
     let last = cluster.register(0..1).await;
     cluster.assert_equal_states_at(last).await;
     assert_eq!(cluster.node(0).hub.view().state.instance_count(), 1);
@@ -311,15 +300,15 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
             .then_some(())
     })
     .await;
-    let refused = raft.propose(term, register_entry(99)).await.unwrap_err();
+    let rejected = raft.propose(term, register_entry(99)).await.unwrap_err();
     assert!(
-        matches!(refused, ProposeError::NoQuorum | ProposeError::NotLeader { .. }),
-        "{refused:?}"
+        matches!(rejected, ProposeError::NoQuorum | ProposeError::NotLeader { .. }),
+        "{rejected:?}"
     );
-    let refused = raft.read_index().await.unwrap_err();
+    let rejected = raft.read_index().await.unwrap_err();
     assert!(
-        matches!(refused, ReadIndexError::NoQuorum | ReadIndexError::NotLeader { .. }),
-        "{refused:?}"
+        matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader { .. }),
+        "{rejected:?}"
     );
 
     for at in (0..3).filter(|&at| at != leader) {
@@ -369,10 +358,10 @@ async fn confirming_follower_completes_the_read_quorum() {
         (term, id),
         (term, NodeId(9)),
     ] {
-        let refused = raft.read_index_for(by, term, last).await.unwrap_err();
+        let rejected = raft.read_index_for(by, term, last).await.unwrap_err();
         assert!(
-            matches!(refused, ReadIndexError::NoQuorum | ReadIndexError::NotLeader { .. }),
-            "{term} by {by}: {refused:?}"
+            matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader { .. }),
+            "{term} by {by}: {rejected:?}"
         );
     }
     // The follower's log ends before a record that it had acknowledged, so it may have lost others, too.
@@ -406,7 +395,7 @@ async fn voters_of_new_leader_reject_the_old_one() {
     assert!(not_any_more.count() >= 2);
     for by in cluster.running().filter(|node| node.node_id != id) {
         match raft.read_index_for(by.node_id, term, last).await {
-            Err(refused) => assert!(matches!(refused, ReadIndexError::NotLeader { .. }), "{refused:?}"),
+            Err(rejected) => assert!(matches!(rejected, ReadIndexError::NotLeader { .. }), "{rejected:?}"),
             // On a busy machine, the former leader may have been elected again.
             Ok(index) => assert!(
                 raft.leadership().borrow().lead.is_some_and(|lead| lead.term > term),
@@ -416,6 +405,11 @@ async fn voters_of_new_leader_reject_the_old_one() {
     }
 }
 
+/// Returns the number in an instance's id.
+fn number_of(id: impl AsRef<str>) -> u64 {
+    id.as_ref().trim_start_matches('i').parse().unwrap()
+}
+
 /// The number of rounds. In each, nodes are killed during writes and started again.
 const STORM_ROUNDS: u64 = 12;
 /// The number of entries that are proposed in each round.
@@ -423,20 +417,15 @@ const STORM_WRITES: u64 = 60;
 
 #[tokio::test]
 async fn acknowledged_writes_survive_random_kills() {
-    let seed = std::env::var("ROSTER_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-        .unwrap_or_else(rand::random);
-    println!("ROSTER_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::stopped(3);
-    cluster.kept_behind_snapshot = 40;
-    for at in 0..3 {
-        cluster.start(at).await;
-    }
-    cluster.node(0).raft.initialize(cluster.members()).await.unwrap();
+    let mut random = seeded_rng();
+    // The low threshold makes the nodes take snapshots in several rounds.
+    let settings = Settings {
+        snapshot_after_bytes: 4_096,
+        ..Settings::short_log(40)
+    };
+    let mut cluster = Cluster::with_settings(3, settings).await;
     let mut acknowledged = BTreeSet::new();
-    let mut refused = BTreeSet::new();
+    let mut rejected = BTreeSet::new();
     for round in 0..STORM_ROUNDS {
         let numbers = round * STORM_WRITES..(round + 1) * STORM_WRITES;
         let (leader, term) = cluster.leader().await;
@@ -447,16 +436,13 @@ async fn acknowledged_writes_survive_random_kills() {
         // Kills up to two nodes while the proposals are in flight.
         let wait = Duration::from_micros(random.random_range(0..8_000));
         tokio::time::sleep(wait).await;
-        if random.random_bool(0.3) {
-            raft.trigger_snapshot().await.unwrap();
-        }
         drop(raft);
         let dead = BTreeSet::from([random.random_range(0..3), random.random_range(0..3)]);
         dead.iter().for_each(|&at| cluster.kill(at));
         for (number, proposal) in proposals {
             match tokio::time::timeout(Duration::from_millis(100), proposal).await {
                 Ok(Ok(_committed)) => drop(acknowledged.insert(number)),
-                Ok(Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum)) => drop(refused.insert(number)),
+                Ok(Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum)) => drop(rejected.insert(number)),
                 Ok(Err(ProposeError::Unknown | ProposeError::ShuttingDown)) | Err(_) => {}
             }
         }
@@ -467,22 +453,22 @@ async fn acknowledged_writes_survive_random_kills() {
     let end = STORM_ROUNDS * STORM_WRITES;
     let last = cluster.register(end..end + 1).await;
     cluster.assert_equal_states_at(last).await;
-    let held: BTreeSet<u64> = cluster.node(0).instances().map(number_of).collect();
+    let registered: BTreeSet<u64> = cluster.node(0).instances().map(number_of).collect();
     println!(
         "{} acknowledged, {} rejected, {} registered",
         acknowledged.len(),
-        refused.len(),
-        held.len()
+        rejected.len(),
+        registered.len()
     );
     assert!(
-        acknowledged.is_subset(&held),
+        acknowledged.is_subset(&registered),
         "acknowledged but lost: {:?}",
-        acknowledged.difference(&held)
+        acknowledged.difference(&registered)
     );
     assert!(
-        refused.is_disjoint(&held),
+        rejected.is_disjoint(&registered),
         "rejected but applied: {:?}",
-        refused.intersection(&held)
+        rejected.intersection(&registered)
     );
 }
 
@@ -557,12 +543,7 @@ async fn exhausted_node_counts_towards_no_quorum() {
 
 #[tokio::test]
 async fn leader_purges_its_log_while_follower_is_exhausted() {
-    let mut cluster = Cluster::stopped(3);
-    cluster.kept_behind_snapshot = 1;
-    for at in 0..3 {
-        cluster.start(at).await;
-    }
-    cluster.node(0).raft.initialize(cluster.members()).await.unwrap();
+    let cluster = Cluster::with_settings(3, Settings::short_log(1)).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
     let (leader, _) = cluster.leader().await;
@@ -575,13 +556,9 @@ async fn leader_purges_its_log_while_follower_is_exhausted() {
     .await;
     exhausted.raft.set_disk_space(DiskSpace::Exhausted);
 
-    let last = cluster.register(20..100).await;
-    let leader = &cluster.node(leader).raft;
-    leader.trigger_snapshot().await.unwrap();
-    eventually("the leader purges what the follower didn't confirm", async || {
-        leader.status().purged_index.filter(|purged| *purged > unconfirmed)
-    })
-    .await;
+    cluster.register(20..100).await;
+    let last = cluster.provoke_snapshot(leader).await;
+    cluster.node(leader).wait_until_purged(unconfirmed).await;
 
     exhausted.set_disk_full(false);
     exhausted.raft.set_disk_space(DiskSpace::Enough);
@@ -630,11 +607,8 @@ async fn follower_with_lost_records_is_quarantined() {
     let follower = cluster.follower().await;
     cluster.kill(follower);
     let backup = cluster.folder(follower).with_extension("backup");
-    eventually("the data directory is released", async || {
-        roster::storage::DataDir::open(&cluster.folder(follower)).ok().map(drop)
-    })
-    .await;
-    copy(&cluster.folder(follower), &backup);
+    drop(cluster.open_data_dir(follower).await);
+    copy_dir(&cluster.folder(follower), &backup).unwrap();
     cluster.start(follower).await;
     let late = cluster.register(20..200).await;
     cluster.assert_equal_states_at(late).await;
@@ -649,12 +623,9 @@ async fn follower_with_lost_records_is_quarantined() {
     .await;
 
     cluster.kill(follower);
-    eventually("the data directory is released", async || {
-        roster::storage::DataDir::open(&cluster.folder(follower)).ok().map(drop)
-    })
-    .await;
+    drop(cluster.open_data_dir(follower).await);
     std::fs::remove_dir_all(cluster.folder(follower)).unwrap();
-    copy(&backup, &cluster.folder(follower));
+    copy_dir(&backup, &cluster.folder(follower)).unwrap();
     cluster.start(follower).await;
     // The other nodes continue without the follower, which receives no more records.
     let last = cluster.register(200..300).await;
@@ -668,19 +639,6 @@ async fn follower_with_lost_records_is_quarantined() {
             "{:?}",
             cluster.node(follower).raft.status()
         );
-    }
-}
-
-fn copy(from: &std::path::Path, to: &std::path::Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            std::fs::copy(entry.path(), target).unwrap();
-        }
     }
 }
 

@@ -7,18 +7,16 @@ mod check;
 mod compose;
 #[allow(dead_code, reason = "not every binary uses it")]
 mod flow;
+#[path = "../harness/mod.rs"]
+mod harness;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod history;
 mod injected_bugs;
-#[cfg(test)]
-#[path = "../loopback/mod.rs"]
-mod loopback;
+mod overlapping;
 mod processes;
 #[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod recorder;
 mod seeds;
-#[path = "../cluster/writes.rs"]
-mod writes;
 // This binary runs only the unit tests of the simulation. Whole simulations run in the binary `simulation`.
 #[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod description;

@@ -22,6 +22,9 @@ pub use digest::digest;
 pub use file::{History, HistoryError, write_event};
 pub use request_digest::{RequestField, command_digest, request_digest};
 
+/// The file name of the history in the directory of a run.
+pub const HISTORY_FILE: &str = "history.jsonl";
+
 /// The metadata key that holds the mark of the call that last wrote a record.
 pub const MARK: &str = "mark";
 
@@ -30,6 +33,13 @@ pub type Mark = String;
 
 /// A time in nanoseconds since the run began, on the recorder's monotonic clock. All clients of a run share this clock.
 pub type RunNanos = u64;
+
+/// Encodes bytes in lower-case hex, as a history stores hashes and log entries.
+#[must_use]
+pub fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
 
 /// One line of a history.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -66,6 +76,11 @@ pub struct Run {
     pub nodes: u32,
     /// The command that repeats the run.
     pub replay: String,
+}
+
+impl Run {
+    /// The value of `harness` in simulated runs.
+    pub const SIMULATION: &str = "simulation";
 }
 
 /// The key of an instance: `namespace/service/id`.
@@ -206,9 +221,25 @@ pub struct Fault {
     /// The time after the fault ended; None = it was active when the run ended.
     #[serde(default)]
     pub until: Option<RunNanos>,
-    /// Details for people. Some checkers also look for `clients: true` or a leading `docker` in them.
+    /// The effect on the connections between clients and the nodes that were hit, beyond what `kind` implies.
+    #[serde(default)]
+    pub client_impact: ClientImpact,
+    /// Details for people. The checkers ignore them.
     #[serde(default)]
     pub details: String,
+}
+
+/// The effect of a fault on the connections of clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClientImpact {
+    /// The connections work as usual.
+    #[default]
+    None,
+    /// Requests and responses may be delayed, for example by Docker's port forwarding.
+    Delayed,
+    /// Clients can't reach the nodes.
+    Isolated,
 }
 
 /// A node's response to GetNodeStatus, or the fact that there was none.

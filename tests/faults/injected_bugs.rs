@@ -16,6 +16,9 @@ mod verdict;
 pub(crate) use run::{Arguments, run};
 pub(crate) use table::INJECTED_BUGS;
 
+/// The maximum number of lines that are printed of a violation or of a child's output.
+const OUTPUT_LINES: usize = 14;
+
 /// An injected bug, and the checkers that must catch it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InjectedBug {

@@ -11,7 +11,10 @@ use std::{
 
 use tokio::sync::watch;
 
-use crate::flow::{Flow, Pass};
+use crate::{
+    flow::{Flow, Pass},
+    overlapping::Overlapping,
+};
 
 /// The state of all links. Clones share it.
 #[derive(Clone, Debug)]
@@ -36,8 +39,8 @@ struct Link {
 struct Connection {
     /// Whether this direction leads to the endpoint that opened the connection.
     carries_responses: bool,
-    /// A flow that replaces the link's.
-    own_flow: Option<Flow>,
+    /// The flows that replace the link's flow.
+    overrides: Overlapping<Flow>,
     /// The flow that currently applies to this direction.
     flow: watch::Sender<Flow>,
 }
@@ -51,6 +54,24 @@ pub(crate) struct HalfConnection<E> {
     pub(crate) link: (E, E),
     /// Whether the receiver opened the connection, so that this direction carries responses.
     pub(crate) answers: bool,
+}
+
+/// A guard that undoes [`Links::override_flow`] when it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct FlowOverride<E: Clone + Ord> {
+    links: Links<E>,
+    half: HalfConnection<E>,
+    number: Option<u64>,
+}
+
+impl<E: Clone + Ord> Drop for FlowOverride<E> {
+    fn drop(&mut self) {
+        if let Some(number) = self.number {
+            self.links
+                .change_overrides(&self.half, |overrides| overrides.end(number));
+        }
+    }
 }
 
 impl<E> Default for Links<E> {
@@ -68,11 +89,11 @@ impl<E: Clone + Ord> Links<E> {
         state.next += 1;
         let mut open = |from: &E, to: &E, answers: bool| {
             let link = state.links.entry((from.clone(), to.clone())).or_default();
-            link.forget_ended();
+            link.remove_closed();
             let (sender, flow) = watch::channel(link.flow.clone());
             let connection = Connection {
                 carries_responses: answers,
-                own_flow: None,
+                overrides: Overlapping::default(),
                 flow: sender,
             };
             link.connections.insert(number, connection);
@@ -87,7 +108,7 @@ impl<E: Clone + Ord> Links<E> {
         let links = state.links.iter_mut().filter(|((from, to), _)| chosen(from, to));
         links
             .flat_map(|(ends, link)| {
-                link.forget_ended();
+                link.remove_closed();
                 let half_connection = |(number, connection): (&u64, &Connection)| HalfConnection {
                     number: *number,
                     link: ends.clone(),
@@ -98,17 +119,27 @@ impl<E: Clone + Ord> Links<E> {
             .collect()
     }
 
-    /// Sets the flow of one direction of a connection, or with `None` returns to the link's flow.
-    pub(crate) fn set_own_flow(&self, half_connection: &HalfConnection<E>, own_flow: Option<Flow>) {
-        let mut state = self.lock();
-        let Some(link) = state.links.get_mut(&half_connection.link) else {
-            return;
-        };
-        // The connection may have ended.
-        if let Some(connection) = link.connections.get_mut(&half_connection.number) {
-            connection.own_flow = own_flow;
-            connection.update(&link.flow);
+    /// Overrides the flow of one direction of a connection until the result is dropped. The latest override applies.
+    pub(crate) fn override_flow(&self, half: HalfConnection<E>, flow: Flow) -> FlowOverride<E> {
+        FlowOverride {
+            number: self.change_overrides(&half, |overrides| overrides.begin(flow)),
+            links: self.clone(),
+            half,
         }
+    }
+
+    /// Returns the result of `change`, or `None` if the connection has been closed.
+    fn change_overrides<T>(
+        &self,
+        half: &HalfConnection<E>,
+        change: impl FnOnce(&mut Overlapping<Flow>) -> T,
+    ) -> Option<T> {
+        let mut state = self.lock();
+        let link = state.links.get_mut(&half.link)?;
+        let connection = link.connections.get_mut(&half.number)?;
+        let result = change(&mut connection.overrides);
+        connection.update(&link.flow);
+        Some(result)
     }
 
     /// Changes the flow of one link.
@@ -127,7 +158,7 @@ impl<E: Clone + Ord> Links<E> {
         for link in self.lock().links.values_mut() {
             link.connections
                 .values_mut()
-                .for_each(|connection| connection.own_flow = None);
+                .for_each(|connection| connection.overrides.clear());
             link.change(Flow::heal);
         }
     }
@@ -145,7 +176,7 @@ impl Link {
         }
     }
 
-    fn forget_ended(&mut self) {
+    fn remove_closed(&mut self) {
         self.connections.retain(|_, connection| !connection.flow.is_closed());
     }
 }
@@ -154,7 +185,7 @@ impl Connection {
     /// Updates the flow that applies. Cuts and resets of the link take precedence over the connection's own flow.
     fn update(&self, link: &Flow) {
         let mut flow = link.clone();
-        if let Some(own_flow) = self.own_flow.as_ref().filter(|_| link.pass != Pass::Cut) {
+        if let Some(own_flow) = self.overrides.current().filter(|_| link.pass != Pass::Cut) {
             flow.copy_settings(own_flow);
         }
         self.flow.send_replace(flow);
@@ -173,17 +204,30 @@ mod tests {
     }
 
     #[test]
-    fn own_flow_replaces_that_of_the_way() {
+    fn connection_stays_held_until_all_faults_end() {
+        let links = Links::default();
+        let (flow, _back) = links.open(&"a", &"b");
+        let half = links.half_connections(|from, _| *from == "a").remove(0);
+        let first = links.override_flow(half.clone(), held());
+        let second = links.override_flow(half, held());
+        drop(first);
+        assert_eq!(flow.borrow().pass, Pass::Held);
+        drop(second);
+        assert_eq!(flow.borrow().pass, Pass::Open);
+    }
+
+    #[test]
+    fn override_replaces_flow_of_link() {
         let links = Links::default();
         let (one, _back) = links.open(&"a", &"b");
         let (other, _back) = links.open(&"a", &"b");
         let halves = links.half_connections(|from, _| *from == "a");
         assert_eq!(halves.len(), 2);
         assert!(halves.iter().all(|half_connection| !half_connection.answers));
-        links.set_own_flow(&halves[0], Some(held()));
+        let _guard = links.override_flow(halves[0].clone(), held());
         assert_eq!((one.borrow().pass, other.borrow().pass), (Pass::Held, Pass::Open));
         links.change(("a", "b"), |flow| flow.pass = Pass::Held);
-        links.set_own_flow(&halves[0], Some(Flow::default()));
+        let _guard = links.override_flow(halves[0].clone(), Flow::default());
         assert_eq!((one.borrow().pass, other.borrow().pass), (Pass::Open, Pass::Held));
         links.change(("a", "b"), |flow| flow.pass = Pass::Cut);
         assert_eq!(one.borrow().pass, Pass::Cut);

@@ -76,8 +76,8 @@ fn print_error(error: &io::Error) -> ExitCode {
 }
 
 fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
-    let (began, others) = (Instant::now(), other_campaigns());
-    let (Some(first), Some(last)) = (campaign.seeds.first(), campaign.seeds.last()) else {
+    let (started_at, others) = (Instant::now(), other_campaigns());
+    let Some(first) = campaign.seeds.first() else {
         return Err(io::Error::other("no seeds to simulate: --seeds must be at least 1"));
     };
     let all = campaign.seeds.len();
@@ -91,15 +91,12 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
         }
     });
     let interrupted = child::is_interrupted();
-    // Seeds are started in order, so those that have ended are, more or less, the first ones.
-    let ended = campaign.seeds.get(summary.seeds.saturating_sub(1));
-    let last = ended.filter(|_| interrupted).unwrap_or(last);
     println!("{}", summary.text());
-    if ledger && summary.seeds > 0 {
+    if ledger && let Some((min, max)) = summary.seed_range {
         let line = Line {
             harness: "simulation",
-            seeds: format!("{}–{} ({} runs)", first.number, last.number, summary.seeds),
-            spent: began.elapsed(),
+            seeds: format!("{min}–{max} ({} runs)", summary.seeds),
+            spent: started_at.elapsed(),
             calls: summary.total.calls.values().sum(),
             faults: summary.total.faults.values().sum(),
             skipped: "nothing".to_owned(),

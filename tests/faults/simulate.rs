@@ -25,13 +25,13 @@ use self::child::{FAILPOINTS_VAR, Folders};
 pub use self::summary::Summary;
 use crate::{
     check::{CheckOptions, Coverage, check},
-    history::History,
+    history::{HISTORY_FILE, History},
 };
 
 /// The time after which a simulation counts as hanging. On an idle machine, one takes a few seconds.
 const SEED_MAX: Duration = Duration::from_secs(900);
 /// The maximum number of lines of a violation's description that are printed.
-const STORY_LINES: usize = 60;
+const DESCRIPTION_LINES: usize = 60;
 /// The exit code of a simulation that couldn't be set up. It says nothing about the simulated cluster.
 pub const NOT_SET_UP: i32 = 2;
 
@@ -117,11 +117,11 @@ pub fn run(campaign: &Campaign, progress: impl Fn(&Summary) + Sync) -> Summary {
             }
             let report = report.unwrap_or_else(|error| failed_report(seed, "process", &error.to_string()));
             let mut summary = summary.lock().unwrap_or_else(PoisonError::into_inner);
-            for (checker, story) in &report.violations {
+            for (checker, description) in &report.violations {
                 println!(
                     "{} failed: {checker}: {}",
                     seed.replay(),
-                    story.lines().next().unwrap_or_default()
+                    description.lines().next().unwrap_or_default()
                 );
             }
             summary.add(seed, report);
@@ -140,7 +140,7 @@ pub fn run(campaign: &Campaign, progress: impl Fn(&Summary) + Sync) -> Summary {
 fn simulate_and_check(campaign: &Campaign, seed: Seed) -> io::Result<Report> {
     // Bugs can be injected by hand into a whole campaign, through the environment.
     let injected_bugs = std::env::var(FAILPOINTS_VAR).ok();
-    let ran = run_seed(
+    let seed_run = run_seed(
         &campaign.program,
         seed,
         campaign.seconds,
@@ -148,14 +148,14 @@ fn simulate_and_check(campaign: &Campaign, seed: Seed) -> io::Result<Report> {
         &campaign.folders,
         injected_bugs.as_deref(),
     )?;
-    let mut report = ran.report;
-    if let Some(history) = &ran.history
+    let mut report = seed_run.report;
+    if let Some(history) = &seed_run.history
         && !report.aborted
     {
         check_history(&mut report, history)?;
     }
     if !report.violations.is_empty()
-        && let (Some(keep), Some(history)) = (&campaign.keep, &ran.history)
+        && let (Some(keep), Some(history)) = (&campaign.keep, &seed_run.history)
     {
         fs::create_dir_all(keep)?;
         fs::copy(history, keep.join(format!("seed-{}-{}.jsonl", seed.number, seed.nodes)))?;
@@ -190,7 +190,7 @@ pub fn run_seed(
         tempfile::tempdir_in(&folders.disk)?,
         tempfile::tempdir_in(&folders.memory)?,
     );
-    let history = folder.path().join("history.jsonl");
+    let history = folder.path().join(HISTORY_FILE);
     let mut command = child::command(program, Signal::KILL);
     command
         .args(["--seed", &seed.number.to_string()])
@@ -213,10 +213,10 @@ pub fn run_seed(
         (None, None) => failed_report(
             seed,
             "hang",
-            &format!("after {SEED_MAX:?}: {}", program_output.describe_end(STORY_LINES)),
+            &format!("after {SEED_MAX:?}: {}", program_output.describe_end(DESCRIPTION_LINES)),
         ),
-        (None, Some(Some(NOT_SET_UP))) => return Err(io::Error::other(program_output.describe_end(STORY_LINES))),
-        (None, Some(_)) => failed_report(seed, "panic", &program_output.describe_end(STORY_LINES)),
+        (None, Some(Some(NOT_SET_UP))) => return Err(io::Error::other(program_output.describe_end(DESCRIPTION_LINES))),
+        (None, Some(_)) => failed_report(seed, "panic", &program_output.describe_end(DESCRIPTION_LINES)),
     };
     Ok(SeedRun {
         report,
@@ -232,8 +232,8 @@ fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
         Ok(checked) => checked,
         // The panic hook has printed the place. The cause may be the very violation that the checker looks for.
         Err(_panicked) => {
-            let story = "a checker panicked".to_owned();
-            report.violations.push(("check".to_owned(), story));
+            let description = "a checker panicked".to_owned();
+            report.violations.push(("check".to_owned(), description));
             return Ok(());
         }
     };
@@ -266,11 +266,11 @@ fn required_events(coverage: &Coverage) -> [(String, u64); 9] {
     .map(|(name, count)| (name.to_owned(), count as u64))
 }
 
-fn failed_report(seed: Seed, checker: &str, story: &str) -> Report {
+fn failed_report(seed: Seed, checker: &str, description: &str) -> Report {
     Report {
         seed: seed.number,
         nodes: seed.nodes,
-        violations: vec![(checker.to_owned(), story.to_owned())],
+        violations: vec![(checker.to_owned(), description.to_owned())],
         ..Report::default()
     }
 }

@@ -12,10 +12,13 @@ mod check;
 mod description;
 #[allow(dead_code, reason = "not every binary uses it")]
 mod flow;
+#[path = "../harness/mod.rs"]
+mod harness;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod history;
 #[allow(dead_code, reason = "not every binary uses it")]
 mod links;
+mod overlapping;
 #[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod recorder;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]

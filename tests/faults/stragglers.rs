@@ -11,7 +11,7 @@ use rand::{Rng as _, rngs::StdRng};
 
 use crate::{
     flow::{Flow, Pass},
-    links::{HalfConnection, Links},
+    links::{FlowOverride, HalfConnection, Links},
 };
 
 /// The duration of the fault. A node closes a connection after 2.5 s of silence.
@@ -26,12 +26,12 @@ const RELEASE_REST_AT_MS: std::ops::Range<u64> = 2_200..2_400;
 /// One such fault. Dropping it ends the fault.
 #[derive(Debug)]
 pub(crate) struct Stragglers<E: Clone + Ord> {
-    ways: Links<E>,
+    links: Links<E>,
     /// The links to the node, and those from it.
     held: [Vec<(E, E)>; 2],
     /// The next steps, with their times since the beginning.
     steps: VecDeque<(Duration, Step<E>)>,
-    released: Vec<HalfConnection<E>>,
+    released: Vec<FlowOverride<E>>,
 }
 
 #[derive(Clone, Debug)]
@@ -42,12 +42,12 @@ enum Step<E> {
 
 impl<E: Clone + Ord> Stragglers<E> {
     /// Starts the fault: the node receives nothing from now on.
-    pub(crate) fn begin(ways: &Links<E>, node: &E, others: &[E], chance: &mut StdRng) -> Self {
+    pub(crate) fn begin(links: &Links<E>, node: &E, others: &[E], rng: &mut StdRng) -> Self {
         let to = others.iter().map(|other| (other.clone(), node.clone())).collect();
         let from = others.iter().map(|other| (node.clone(), other.clone())).collect();
-        let mut at = |range: std::ops::Range<u64>| Duration::from_millis(chance.random_range(range));
+        let mut at = |range: std::ops::Range<u64>| Duration::from_millis(rng.random_range(range));
         let mut steps = vec![(at(HOLD_OUTGOING_AT_MS), Step::HoldOutgoing)];
-        let old = ways.half_connections(|a, b| (a == node && others.contains(b)) || (b == node && others.contains(a)));
+        let old = links.half_connections(|a, b| (a == node && others.contains(b)) || (b == node && others.contains(a)));
         steps.extend(old.into_iter().map(|half| {
             let answers = half.answers && half.link.1 == *node;
             let when = if answers {
@@ -59,7 +59,7 @@ impl<E: Clone + Ord> Stragglers<E> {
         }));
         steps.sort_by_key(|(at, _)| *at);
         let stragglers = Self {
-            ways: ways.clone(),
+            links: links.clone(),
             held: [to, from],
             steps: steps.into(),
             released: Vec::new(),
@@ -79,27 +79,24 @@ impl<E: Clone + Ord> Stragglers<E> {
             match step {
                 Step::HoldOutgoing => self.hold(1),
                 Step::Release(half) => {
-                    self.ways.set_own_flow(&half, Some(Flow::default()));
-                    self.released.push(half);
+                    self.released.push(self.links.override_flow(half, Flow::default()));
                 }
             }
         }
     }
 
     fn hold(&self, direction: usize) {
-        for way in &self.held[direction] {
-            self.ways.change(way.clone(), |flow| flow.pass = Pass::Held);
+        for link in &self.held[direction] {
+            self.links.change(link.clone(), |flow| flow.pass = Pass::Held);
         }
     }
 }
 
 impl<E: Clone + Ord> Drop for Stragglers<E> {
     fn drop(&mut self) {
-        for half in &self.released {
-            self.ways.set_own_flow(half, None);
-        }
-        for way in self.held.iter().flatten() {
-            self.ways.change(way.clone(), |flow| flow.pass = Pass::Open);
+        self.released.clear();
+        for link in self.held.iter().flatten() {
+            self.links.change(link.clone(), |flow| flow.pass = Pass::Open);
         }
     }
 }

@@ -6,7 +6,7 @@ import grpc
 from google.protobuf import descriptor_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from .checks import Failed, check, equal, require
+from .checks import Failed, check, equal, http_get, require
 from .client import CALL_S, Watching, batch, grant, key, of, record, refusal_of, register, span
 from .stubs import pb
 
@@ -323,13 +323,10 @@ def health_service_reports_status(world):
 @check("client-port-serves-plain-http")
 def client_port_serves_plain_http(world):
     """The client port serves /livez, /readyz and /metrics with plain HTTP."""
-    import urllib.request
-
     server = next(iter(world.healthy()))
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     sizes = []
     for path in ("/livez", "/readyz", "/metrics"):
-        with opener.open(f"http://{server.client_address}{path}", timeout=5) as response:
+        with http_get(f"http://{server.client_address}{path}") as response:
             equal(response.status, 200, path)
             sizes.append(len(response.read()))
     require(sizes[2] > 0, "/metrics is empty")

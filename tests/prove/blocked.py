@@ -6,9 +6,8 @@ import os
 import re
 import threading
 import time
-import urllib.request
 
-from .checks import Failed, check, poll, require
+from .checks import Failed, check, http_get, poll, require
 from .client import listed, record, register
 from .disk import disk_cluster, hold_calls
 from .failures import GAP_MAX_MS, everyone_gap
@@ -39,7 +38,7 @@ def full_pipe() -> tuple:
 
 def dropped_lines(server) -> int:
     """Returns how many log lines a node has dropped, according to its metrics."""
-    with urllib.request.urlopen(f"http://{server.client_address}/metrics", timeout=5) as page:
+    with http_get(f"http://{server.client_address}/metrics") as page:
         text = page.read().decode()
     return int(re.search(r"^roster_log_lines_dropped_total (\d+)$", text, re.MULTILINE).group(1))
 

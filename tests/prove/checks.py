@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import urllib.request
 from dataclasses import dataclass
 from typing import Callable
 
@@ -66,3 +67,8 @@ def poll(what: str, probe: Callable, within_s: float, every_s: float = 0.05):
         if time.monotonic() >= deadline:
             raise Failed(f"timed out after {within_s:g} s: {what}{last}")
         time.sleep(every_s)
+
+
+def http_get(url: str):
+    """Opens a URL directly, even if the environment names a proxy."""
+    return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=5)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import random
-import shutil
 import signal
 import socket
 import subprocess
@@ -18,7 +17,7 @@ from pathlib import Path
 import grpc
 
 from .checks import Failed, equal, poll, require
-from .client import Node, Refusal, everything, listed, record, refusal_of, register
+from .client import Node, Refusal, listed, record, refusal_of, register
 from .links import Links
 from .stubs import pb
 
@@ -333,11 +332,6 @@ class Cluster:
             self.links.close()
             self.links = None
 
-    def remove_data(self) -> None:
-        """Deletes the data directories, but not the logs."""
-        for server in self:
-            shutil.rmtree(server.data, ignore_errors=True)
-
 
 def everyone(servers, call) -> list:
     """Calls `call(server)` for all servers in parallel. Returns the results, which may also be Refusal or Failed."""
@@ -363,15 +357,3 @@ def everyone(servers, call) -> list:
 def is_unavailable(answer, *reasons: str) -> bool:
     """Returns whether a result of `everyone` is UNAVAILABLE with one of these reasons."""
     return isinstance(answer, Refusal) and answer.code == "UNAVAILABLE" and answer.reason in reasons
-
-
-__all__ = [
-    "Cluster",
-    "Process",
-    "Server",
-    "environment",
-    "everyone",
-    "everything",
-    "free_port",
-    "is_unavailable",
-]

@@ -80,7 +80,6 @@ class Links:
         self._changed: asyncio.Condition | None = None
         self._servers: list = []
         self._tasks: set = set()
-        self.connections = 0
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True, name="links")
         self._thread.start()
@@ -167,7 +166,6 @@ class Links:
         return next((name for name, pid in self._pids().items() if owns_socket(pid, inode)), None)
 
     async def _serve(self, target: str, target_port: int, reader, writer) -> None:
-        self.connections += 1
         opener = self._opener(writer) or "?"
         there, back = (opener, target), (target, opener)
         connection = Connection(opener, target)

@@ -12,7 +12,7 @@ import threading
 import traceback
 from pathlib import Path
 
-from . import disk, go_client, readme
+from . import disk, go_client
 from .bad_input import sized_record
 from .checks import Failed, Skipped, equal, poll, require
 from .client import key, record, span
@@ -236,39 +236,6 @@ def proxy_cuts_and_heals_single_links():
         echo.wait()
         links.close()
     equal([t.name for t in threading.enumerate() if t.name == "links"], [], "threads of the proxy")
-
-
-README = """# X
-```sh
-$ pip install grpcio-tools
-$ python -m grpc_tools.protoc -Iproto --python_out=. \\
-    --grpc_python_out=. proto/roster/v1/*.proto
-```
-```python
-print("not this one")
-```
-```python
-import grpc, glob
-print(len(glob.glob("roster/v1/*_pb2.py")) > 0, end="")
-```
-"""
-
-
-@test
-def readme_client_is_extracted_unchanged():
-    with tempfile.TemporaryDirectory() as name:
-        program = readme.prepare(README, CHECKOUT, Path(name))
-        done = subprocess.run(
-            [sys.executable, program], cwd=name, env=readme.environment(Path(name)), capture_output=True, text=True,
-            check=False,
-        )
-        equal((done.stdout, done.stderr), ("True", ""), "output of the client")
-    for page in ("no code", "```python\nimport os\n```\n"):
-        try:
-            readme.python_client(page)
-        except Failed:
-            continue
-        raise Failed(f"a client was found in {page!r}")
 
 
 @test

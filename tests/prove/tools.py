@@ -9,11 +9,10 @@ import signal
 import subprocess
 import sys
 import time
-import urllib.request
 from pathlib import Path
 
-from . import go_client, readme
-from .checks import Failed, Skipped, check, equal, poll, require
+from . import go_client
+from .checks import Failed, Skipped, check, equal, http_get, poll, require
 from .client import Node, key, listed, of, record, register
 from .cluster import Process, environment, free_port
 from .stubs import pb
@@ -192,29 +191,6 @@ def closed_pipe(world, cluster) -> None:
     finally:
         if pipe.poll() is None:
             os.killpg(pipe.pid, signal.SIGKILL)
-
-
-@check("readme-python-client-works")
-def readme_python_client_works(world):
-    """The README's Python client works exactly as it is printed."""
-    page = world.checkout / "README.md"
-    require(page.exists(), "there is no README.md")
-    folder = world.folder("readme")
-    program = readme.prepare(page.read_text(), world.checkout, folder)
-    cluster = dev(world)
-    done = subprocess.run(
-        [sys.executable, program],
-        cwd=folder,
-        env=readme.environment(folder, ROSTER_ENDPOINTS=cluster.endpoints),
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    require(done.returncode == 0, f"exit code {done.returncode}: {done.stderr.strip()[-300:]}")
-    require(done.stdout.strip(), "the client prints nothing")
-    lines = [line for line in readme.python_client(page.read_text()).splitlines() if line.strip()]
-    return f"{len(lines)} lines, which print: {done.stdout.strip().splitlines()[-1]}"
 
 
 @check("dev-exits-after-sigint")
@@ -481,9 +457,8 @@ def run_registers_http_servers(world):
         poll("all three are UP", lambda: len(listed(node, of("web", serving=True))[1]) == 3, 15)
         resolved = roster(world, cluster.endpoints, "resolve", "web").stdout.split()
         equal(sorted(resolved), sorted(f"127.0.0.1:{port}" for _, port in runs), "`roster resolve`")
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         for address in resolved:
-            with opener.open(f"http://{address}/", timeout=5) as response:
+            with http_get(f"http://{address}/") as response:
                 equal(response.status, 200, f"GET http://{address}/")
         runs[0][0].kill()
         begun = time.monotonic()

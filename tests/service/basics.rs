@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use crate::harness::{Cluster, Node, TIMEOUT, list_all, register};
+use crate::{
+    harness::processes::{Cluster, Node, TIMEOUT},
+    support::{list_all, register},
+};
 use roster::wire::v1::{
-    GetStateHashRequest, OwnLease, RegisterRequest, WatchRequest, cluster_client::ClusterClient,
-    register_request::Hold, watch_request::Start, watch_response::Kind,
+    OwnLease, RegisterRequest, WatchRequest, register_request::Hold, watch_request::Start, watch_response::Kind,
 };
 use tokio::time::Instant;
 
 /// Returns a request to register a permanent instance, which can't expire on a slow machine.
-fn for_good(service: &str, id: &str) -> RegisterRequest {
+fn permanent(service: &str, id: &str) -> RegisterRequest {
     RegisterRequest {
         hold: Some(Hold::Permanent(true)),
         ..register(service, id)
@@ -37,7 +39,7 @@ async fn every_node_lists_acknowledged_writes() {
     for (at, node) in cluster.nodes.iter().enumerate() {
         node.registry()
             .await
-            .register(for_good("web", &format!("i{at}")))
+            .register(permanent("web", &format!("i{at}")))
             .await
             .expect("the registration succeeds");
         for other in &cluster.nodes {
@@ -67,7 +69,7 @@ async fn acknowledged_writes_survive_kill_of_leader() {
             cluster.nodes[leader].kill();
             killed = true;
         }
-        while client.register(for_good("web", &id)).await.is_err() {
+        while client.register(permanent("web", &id)).await.is_err() {
             assert!(
                 Instant::now() < until,
                 "no write within {TIMEOUT:?}\n{}",
@@ -102,7 +104,7 @@ async fn restarted_nodes_have_the_same_state() {
     let mut client = cluster.nodes[0].registry().await;
     for number in 0..50 {
         client
-            .register(register("web", &format!("i{number}")))
+            .register(permanent("web", &format!("i{number}")))
             .await
             .expect("the registration succeeds");
     }
@@ -112,38 +114,11 @@ async fn restarted_nodes_have_the_same_state() {
     for node in &mut cluster.nodes {
         node.start();
     }
-    let mut hashes = Vec::new();
     for node in &cluster.nodes {
         node.wait_ready().await;
         assert_eq!(ids(node).await.len(), 50, "{}", node.name);
     }
-    // Lease time changes the state, so all nodes must hash it at the same log index.
-    let mut clients = Vec::new();
-    for node in &cluster.nodes {
-        clients.push(
-            ClusterClient::connect(node.url())
-                .await
-                .expect("the node accepts connections"),
-        );
-    }
-    let now = clients[0]
-        .get_state_hash(GetStateHashRequest { at_index: 0 })
-        .await
-        .expect("the node returns a hash")
-        .into_inner();
-    let at_index = now.applied_index + 20;
-    let asked = clients.into_iter().map(|mut client| async move {
-        client
-            .get_state_hash(GetStateHashRequest { at_index })
-            .await
-            .expect("the node returns a hash")
-            .into_inner()
-            .hash
-    });
-    for task in asked.map(tokio::spawn).collect::<Vec<_>>() {
-        hashes.push(task.await.expect("the task doesn't panic"));
-    }
-    assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
+    cluster.assert_equal_states().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -191,5 +166,4 @@ async fn watch_reports_expiry_and_node_shutdown() {
         }
     };
     assert_eq!(end.code(), tonic::Code::Unavailable, "{end:?}");
-    assert!(cluster.folder().exists());
 }

@@ -10,10 +10,17 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::time::{Duration, Instant};
 
-use crate::harness::{Cluster, TIMEOUT, list_all};
+use crate::{
+    harness::processes::{Cluster, TIMEOUT},
+    support::list_all,
+};
 
 fn command(cluster: &Cluster, words: &str) -> Command {
-    let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.endpoint.as_str()).collect();
+    let endpoints: Vec<String> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.addresses.client.to_string())
+        .collect();
     let processes: Vec<String> = cluster.nodes.iter().map(|node| node.pid().to_string()).collect();
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));
     command

@@ -14,8 +14,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
 use crate::{
-    harness::{Cluster, Node, TIMEOUT, list_all, register},
-    support::{next, span},
+    harness::processes::{Cluster, Node, TIMEOUT},
+    support::{list_all, next, register, span},
 };
 
 /// Grants shared leases.
@@ -27,12 +27,12 @@ async fn grant(client: &mut LeasesClient<Channel>, ttl: Duration, count: usize) 
             lease_id: 0,
             ..Default::default()
         };
-        let answer = client
+        let response = client
             .grant_lease(request)
             .await
             .expect("the grant succeeds")
             .into_inner();
-        granted.push(answer.lease.expect("the response has a lease").lease_id);
+        granted.push(response.lease.expect("the response has a lease").lease_id);
     }
     granted
 }
@@ -40,12 +40,12 @@ async fn grant(client: &mut LeasesClient<Channel>, ttl: Duration, count: usize) 
 /// Opens a KeepAlive stream.
 async fn keep_alive(node: &Node) -> (mpsc::Sender<RenewRequest>, Streaming<RenewResponse>) {
     let (sender, requests) = mpsc::channel(1_000);
-    let answers = node.leases().await.keep_alive(ReceiverStream::new(requests)).await;
-    (sender, answers.expect("the stream opens").into_inner())
+    let responses = node.leases().await.keep_alive(ReceiverStream::new(requests)).await;
+    (sender, responses.expect("the stream opens").into_inner())
 }
 
-fn outcomes(answer: &RenewResponse) -> Vec<Outcome> {
-    answer.results.iter().map(RenewResult::outcome).collect()
+fn outcomes(response: &RenewResponse) -> Vec<Outcome> {
+    response.results.iter().map(RenewResult::outcome).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,14 +54,14 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     let leader = cluster.leader().await;
     let node = &cluster.nodes[leader];
     let leases = grant(&mut node.leases().await, Duration::from_secs(4), 3).await;
-    let (renewals, mut answers) = keep_alive(node).await;
+    let (renewals, mut responses) = keep_alive(node).await;
     let renew = |seq: i64| RenewRequest {
         seq,
         lease_ids: vec![leases[usize::try_from(seq).expect("the number fits into usize") % 3]],
     };
     renewals.send(renew(0)).await.expect("the stream is open");
     assert_eq!(
-        outcomes(&next(&mut answers).await.expect("the node responds")),
+        outcomes(&next(&mut responses).await.expect("the node responds")),
         [Outcome::Renewed]
     );
 
@@ -75,20 +75,20 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     }
     let mut answered = Vec::new();
     while answered.len() < 12 {
-        let answer = next(&mut answers).await.expect("the stream is open");
+        let response = next(&mut responses).await.expect("the stream is open");
         assert_eq!(
-            outcomes(&answer),
+            outcomes(&response),
             [Outcome::Unconfirmed],
             "a renewal {:?} after the followers were suspended",
             cut.elapsed()
         );
-        answered.push(answer.seq);
+        answered.push(response.seq);
     }
     // Each renewal takes a quarter of the TTL, and all of them wait at the same time. One after the other, they would
     // take 12 s.
-    let took = cut.elapsed();
-    println!("12 renewals unconfirmed after {took:?}");
-    assert!(took < Duration::from_secs(5), "{took:?}");
+    let elapsed = cut.elapsed();
+    println!("12 renewals unconfirmed after {elapsed:?}");
+    assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     answered.sort_unstable();
     assert_eq!(answered, (1..=12).collect::<Vec<_>>());
 
@@ -96,13 +96,13 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     let until = Instant::now() + TIMEOUT;
     for seq in 13.. {
         renewals.send(renew(seq)).await.expect("the stream is open");
-        let answer = next(&mut answers).await.expect("the stream is open");
-        if outcomes(&answer) == [Outcome::Renewed] {
+        let response = next(&mut responses).await.expect("the stream is open");
+        if outcomes(&response) == [Outcome::Renewed] {
             break;
         }
         assert!(
             Instant::now() < until,
-            "timed out waiting for a confirmed renewal: {answer:?}"
+            "timed out waiting for a confirmed renewal: {response:?}"
         );
     }
 }
@@ -114,13 +114,13 @@ async fn resumed_leader_confirms_no_revoked_lease() {
     let (former, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
     let mut client = other.leases().await;
     let leases = grant(&mut client, Duration::from_secs(60), 100).await;
-    let (renewals, mut answers) = keep_alive(former).await;
+    let (renewals, mut responses) = keep_alive(former).await;
     let all = |seq| RenewRequest {
         seq,
         lease_ids: leases.clone(),
     };
     renewals.send(all(1)).await.expect("the stream is open");
-    let before = next(&mut answers).await.expect("the node responds");
+    let before = next(&mut responses).await.expect("the node responds");
     assert!(outcomes(&before).iter().all(|outcome| *outcome == Outcome::Renewed));
 
     former.pause();
@@ -148,12 +148,12 @@ async fn resumed_leader_confirms_no_revoked_lease() {
     former.resume();
     let mut seen = [0, 0];
     for _ in 2..=20 {
-        let answer = next(&mut answers).await.expect("the stream is open");
-        for outcome in outcomes(&answer) {
+        let response = next(&mut responses).await.expect("the stream is open");
+        for outcome in outcomes(&response) {
             match outcome {
                 Outcome::NotFound => seen[0] += 1,
                 Outcome::Unconfirmed => seen[1] += 1,
-                other => panic!("seq {}: {other:?} for a revoked lease", answer.seq),
+                other => panic!("seq {}: {other:?} for a revoked lease", response.seq),
             }
         }
     }
@@ -178,15 +178,15 @@ async fn leader_change_does_not_restart_ttl() {
     let killed = Instant::now();
     let mut leaderless = None;
     let gone = loop {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         match client.list(list_all()).await {
-            Ok(answer) => {
+            Ok(response) => {
                 leaderless.get_or_insert_with(|| killed.elapsed());
-                if answer.into_inner().instances.is_empty() {
+                if response.into_inner().instances.is_empty() {
                     break Instant::now();
                 }
             }
-            Err(status) => assert!(asked < killed + TIMEOUT, "{status:?}\n{}", cluster.logs()),
+            Err(status) => assert!(sent_at < killed + TIMEOUT, "{status:?}\n{}", cluster.logs()),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };

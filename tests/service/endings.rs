@@ -16,8 +16,8 @@ use tonic::{Code, Request, Status, Streaming, transport::Channel};
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 use crate::{
-    harness::{Cluster, Node, TIMEOUT, register},
-    support::{error_detail, key, next, of, put, record, span, watch_of},
+    harness::processes::{Cluster, Node, TIMEOUT},
+    support::{error_detail, key, next, of, put, record, register, span, watch_of},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,7 +39,7 @@ async fn minority_reports_missing_quorum() {
     let mut limited = watch_until(&mut registry, Duration::from_secs(1)).await;
     let mut unlimited = watch_until(&mut registry, Duration::ZERO).await;
     let (renewals, requests) = mpsc::channel(8);
-    let mut answers = leases
+    let mut responses = leases
         .keep_alive(ReceiverStream::new(requests))
         .await
         .expect("the stream opens")
@@ -58,16 +58,16 @@ async fn minority_reports_missing_quorum() {
         .send(RenewRequest { seq: 8, lease_ids })
         .await
         .expect("the stream is open");
-    let began = Instant::now();
-    let answer = next(&mut answers).await.expect("the node responds");
+    let started_at = Instant::now();
+    let response = next(&mut responses).await.expect("the node responds");
     // The node doesn't know the second lease, so it must assume the shortest TTL.
     assert!(
-        began.elapsed() < Duration::from_millis(900),
+        started_at.elapsed() < Duration::from_millis(900),
         "UNCONFIRMED after {:?}",
-        began.elapsed()
+        started_at.elapsed()
     );
     assert_eq!(
-        (answer.seq, answer.results[0].outcome()),
+        (response.seq, response.results[0].outcome()),
         (8, renew_result::Outcome::Unconfirmed)
     );
 
@@ -97,12 +97,12 @@ async fn end_of(watch: &mut Streaming<WatchResponse>) -> Status {
 
 /// Checks that calls without a deadline fail within 5 s, and others within their own deadline.
 async fn calls_fail_in_time(client: &mut RegistryClient<Channel>) {
-    let began = Instant::now();
-    let refused = client
+    let started_at = Instant::now();
+    let rejected = client
         .register(register("web", "b"))
         .await
         .expect_err("there is no quorum");
-    let detail = error_detail(&refused);
+    let detail = error_detail(&rejected);
     assert!(
         matches!(detail.reason, Reason::NoQuorum | Reason::NoLeader),
         "{detail:?}"
@@ -113,15 +113,15 @@ async fn calls_fail_in_time(client: &mut RegistryClient<Channel>) {
         ..Default::default()
     });
     with_deadline.set_timeout(Duration::from_secs(1));
-    let refused = client.get(with_deadline).await.expect_err("there is no quorum");
+    let rejected = client.get(with_deadline).await.expect_err("there is no quorum");
     assert!(
-        matches!(error_detail(&refused).reason, Reason::NoQuorum | Reason::NoLeader),
-        "{refused:?}"
+        matches!(error_detail(&rejected).reason, Reason::NoQuorum | Reason::NoLeader),
+        "{rejected:?}"
     );
     assert!(
-        began.elapsed() < Duration::from_secs(7),
+        started_at.elapsed() < Duration::from_secs(7),
         "the calls took longer than 5 s and 1 s: {:?}",
-        began.elapsed()
+        started_at.elapsed()
     );
 }
 
@@ -147,11 +147,11 @@ async fn stale_lists_still_work(client: &mut RegistryClient<Channel>) {
         "{header:?}"
     );
     assert_eq!(page.instances.len(), 1);
-    let refused = client
+    let rejected = client
         .list(list(read(Some(span(Duration::from_secs(1))))))
         .await
         .expect_err("the state is too old");
-    assert_eq!(error_detail(&refused).reason, Reason::TooStale);
+    assert_eq!(error_detail(&rejected).reason, Reason::TooStale);
 }
 
 async fn health_becomes(node: &Node, service: &str, status: ServingStatus) {
@@ -189,7 +189,7 @@ async fn shutdown_ends_streams_with_reason() {
     }
     let (_renewals, requests) = mpsc::channel(8);
     let mut leases = cluster.nodes[0].leases().await;
-    let mut answers = leases
+    let mut responses = leases
         .keep_alive(ReceiverStream::new(requests))
         .await
         .expect("the stream opens")
@@ -199,7 +199,7 @@ async fn shutdown_ends_streams_with_reason() {
         let end = end_of(watch).await;
         assert_eq!(error_detail(&end).reason, Reason::ShuttingDown);
     }
-    let end = next(&mut answers).await.expect_err("the stream has ended");
+    let end = next(&mut responses).await.expect_err("the stream has ended");
     assert_eq!(error_detail(&end).reason, Reason::ShuttingDown);
 }
 

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use tonic::{Request, transport::Channel};
 
 use crate::{
-    harness::{Cluster, TIMEOUT, list_all},
-    support::{View, key, next, of, put, record},
+    harness::processes::{Cluster, TIMEOUT},
+    support::{View, key, list_all, next, of, put, record},
 };
 
 /// Reads an instance and returns its `mod_revision`, or `None` if the read fails.
@@ -100,21 +100,21 @@ async fn resumed_leader_returns_no_stale_read() {
         .collect();
     tokio::time::sleep(Duration::from_millis(100)).await;
     former.resume();
-    let mut refused = 0;
+    let mut rejected = 0;
     for read in reads {
         match read.await.expect("the task doesn't panic") {
-            Ok(answer) => {
-                let instance = answer.into_inner().instance.expect("the instance exists");
+            Ok(response) => {
+                let instance = response.into_inner().instance.expect("the instance exists");
                 assert!(
                     instance.mod_revision >= revision,
                     "a read after revision {revision} returned {}",
                     instance.mod_revision
                 );
             }
-            Err(_status) => refused += 1,
+            Err(_status) => rejected += 1,
         }
     }
-    println!("50 reads, {refused} failed, none stale");
+    println!("50 reads, {rejected} failed, none stale");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,7 +148,7 @@ async fn restarted_node_returns_no_stale_read() {
             continue;
         };
         match RegistryClient::new(channel).list(list_all()).await {
-            Ok(answer) => break answer.into_inner(),
+            Ok(response) => break response.into_inner(),
             Err(_status) => early += 1,
         }
     };

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    harness::Cluster,
+    harness::processes::Cluster,
     support::{error_detail, next, span},
 };
 
@@ -40,26 +40,26 @@ async fn renewal_results_are_in_request_order() {
         );
     }
     let lease_ids = vec![granted[0], -5, 0, granted[1], 1 << 50, granted[0]];
-    let answer = client
+    let response = client
         .renew(RenewRequest {
             seq: -3,
             lease_ids: lease_ids.clone(),
         })
         .await
         .expect("the node responds");
-    let answer = answer.into_inner();
-    assert_eq!(answer.seq, -3);
-    let asked: Vec<_> = answer.results.iter().map(|result| result.lease_id).collect();
+    let response = response.into_inner();
+    assert_eq!(response.seq, -3);
+    let asked: Vec<_> = response.results.iter().map(|result| result.lease_id).collect();
     assert_eq!(asked, lease_ids);
-    let outcomes: Vec<_> = answer.results.iter().map(RenewResult::outcome).collect();
+    let outcomes: Vec<_> = response.results.iter().map(RenewResult::outcome).collect();
     use Outcome::{NotFound, Renewed};
     assert_eq!(outcomes, [Renewed, NotFound, NotFound, Renewed, NotFound, Renewed]);
     assert_eq!(
-        answer.renew_after,
+        response.renew_after,
         Some(span(Duration::from_secs(3))),
         "renew_after is a third of the shortest TTL"
     );
-    assert!(answer.header.is_some());
+    assert!(response.header.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,17 +98,17 @@ async fn keep_alive_is_pipelined_and_echoes_seq() {
         .await
         .expect("the stream is open");
     drop(sender);
-    let mut answers = client
+    let mut responses = client
         .keep_alive(ReceiverStream::new(requests))
         .await
         .expect("the stream opens")
         .into_inner();
     let mut seqs = Vec::new();
-    while let Ok(answer) = next(&mut answers).await {
-        if let Some(first) = answer.results.first() {
+    while let Ok(response) = next(&mut responses).await {
+        if let Some(first) = response.results.first() {
             assert_eq!(first.outcome(), Outcome::Renewed);
         }
-        seqs.push(answer.seq);
+        seqs.push(response.seq);
     }
     seqs.sort_unstable();
     assert_eq!(seqs, (1..=501).collect::<Vec<_>>());
@@ -122,18 +122,18 @@ async fn too_many_lease_ids_are_rejected() {
         seq: 1,
         lease_ids: (1..).take(RENEWAL_IDS_MAX + 1).collect(),
     };
-    let refused = client.renew(request.clone()).await.expect_err("there are too many ids");
-    let detail = error_detail(&refused);
+    let rejected = client.renew(request.clone()).await.expect_err("there are too many ids");
+    let detail = error_detail(&rejected);
     assert_eq!(
         (detail.reason, detail.outcome),
         (Reason::InvalidField, Some(WriteOutcome::NotApplied))
     );
     assert_eq!(detail.violations[0].0, "lease_ids");
-    let mut answers = client
+    let mut responses = client
         .keep_alive(tokio_stream::iter([request]))
         .await
         .expect("the stream opens")
         .into_inner();
-    let refused = next(&mut answers).await.expect_err("there are too many ids");
-    assert_eq!(error_detail(&refused).violations[0].0, "lease_ids");
+    let rejected = next(&mut responses).await.expect_err("there are too many ids");
+    assert_eq!(error_detail(&rejected).violations[0].0, "lease_ids");
 }

@@ -14,7 +14,7 @@ use roster::wire::{
 use tonic::transport::Channel;
 
 use crate::{
-    harness::Cluster,
+    harness::processes::Cluster,
     support::{error_detail, of, put, record, span},
 };
 
@@ -225,14 +225,14 @@ async fn page_token_expires_with_its_pinned_version() {
             selector: Some(selector),
             ..request.clone()
         };
-        let refused = client.list(request).await.expect_err("the page token is invalid");
-        assert_eq!(error_detail(&refused).violations[0].0, "page_token");
+        let rejected = client.list(request).await.expect_err("the page token is invalid");
+        assert_eq!(error_detail(&rejected).violations[0].0, "page_token");
     }
     // A node pins at most 64 versions and then drops the oldest.
     for _ in 0..70 {
         client.list(request.clone()).await.expect("the list succeeds");
     }
-    let refused = client
+    let rejected = client
         .list(ListRequest {
             page_token: token,
             ..request
@@ -240,7 +240,7 @@ async fn page_token_expires_with_its_pinned_version() {
         .await
         .expect_err("the page has expired");
     assert_eq!(
-        (refused.code(), error_detail(&refused).reason),
+        (rejected.code(), error_detail(&rejected).reason),
         (tonic::Code::Aborted, Reason::PageExpired)
     );
 }
@@ -282,8 +282,8 @@ async fn oversized_request_is_rejected_with_details() {
         instance: Some(record("web", "a", 3 << 20)),
         ..Default::default()
     };
-    let refused = client.register(request).await.expect_err("the request is too large");
-    let detail = error_detail(&refused);
+    let rejected = client.register(request).await.expect_err("the request is too large");
+    let detail = error_detail(&rejected);
     assert_eq!(
         (detail.reason, detail.outcome),
         (Reason::InvalidField, Some(WriteOutcome::NotApplied))
@@ -307,9 +307,9 @@ async fn hash_of_past_state_is_rejected() {
         .expect("the node returns a hash")
         .into_inner();
     assert_eq!(now.hash.len(), 32);
-    let refused = client
+    let rejected = client
         .get_state_hash(GetStateHashRequest { at_index: 1 })
         .await
         .expect_err("the index has passed");
-    assert_eq!(error_detail(&refused).violations[0].0, "at_index");
+    assert_eq!(error_detail(&rejected).violations[0].0, "at_index");
 }

@@ -8,13 +8,13 @@ mod deposed_leaders;
 mod endings;
 mod extremes;
 mod freshness;
+#[path = "../harness/mod.rs"]
 mod harness;
 mod leases;
 mod lists;
-mod log_check;
-#[path = "../loopback/mod.rs"]
-mod loopback;
 mod settings;
 mod support;
 mod watch_many;
 mod watching;
+
+use harness::processes::TIMEOUT;

@@ -3,13 +3,13 @@
 use std::process::{Command, Output};
 
 use crate::{
-    harness::{Cluster, Node},
+    harness::processes::{Cluster, Node},
     support::{put, record},
 };
 
 fn settings(node: &Node, changes: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));
-    command.args(["--endpoints", &node.endpoint, "cluster", "settings"]);
+    command.args(["--endpoints", &node.addresses.client.to_string(), "cluster", "settings"]);
     command.args(changes).output().expect("the binary can be started")
 }
 

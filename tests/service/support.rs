@@ -5,14 +5,14 @@ use std::{collections::BTreeMap, time::Duration};
 use roster::wire::{
     ApiError,
     v1::{
-        Instance, InstanceKey, Position, RegisterRequest, RegisterResponse, Selector, Services, WatchRequest,
-        WatchResponse, change, register_request::Hold, registry_client::RegistryClient, selector::Scope,
-        watch_response::Kind,
+        CancelWatch, CreateWatch, Instance, InstanceKey, ListRequest, Position, RegisterRequest, RegisterResponse,
+        Selector, Services, WatchManyRequest, WatchRequest, WatchResponse, change, register_request::Hold,
+        registry_client::RegistryClient, selector::Scope, watch_many_request::Request, watch_response::Kind,
     },
 };
 use tonic::{Status, Streaming, transport::Channel};
 
-use crate::harness::TIMEOUT;
+use crate::TIMEOUT;
 
 /// Returns a selector of one service.
 pub(crate) fn of(service: &str) -> Selector {
@@ -56,6 +56,44 @@ pub(crate) fn record(service: &str, id: &str, bytes: usize) -> Instance {
         instance.metadata.insert(format!("k{at:02}"), "x".repeat(length));
     }
     instance
+}
+
+/// Returns a request to register an instance with its own lease and the default TTL.
+pub(crate) fn register(service: &str, id: &str) -> RegisterRequest {
+    RegisterRequest {
+        instance: Some(record(service, id, 0)),
+        ..RegisterRequest::default()
+    }
+}
+
+/// Returns a request to list all instances.
+pub(crate) fn list_all() -> ListRequest {
+    let selector = Selector {
+        all_namespaces: true,
+        scope: Some(Scope::AllServices(true)),
+        ..Selector::default()
+    };
+    ListRequest {
+        selector: Some(selector),
+        page_size: 5_000,
+        ..ListRequest::default()
+    }
+}
+
+pub(crate) fn create(watch_id: i64, watch: WatchRequest) -> WatchManyRequest {
+    let create = CreateWatch {
+        watch_id,
+        watch: Some(watch),
+    };
+    WatchManyRequest {
+        request: Some(Request::Create(create)),
+    }
+}
+
+pub(crate) fn cancel(watch_id: i64) -> WatchManyRequest {
+    WatchManyRequest {
+        request: Some(Request::Cancel(CancelWatch { watch_id })),
+    }
 }
 
 /// Registers a permanent instance.

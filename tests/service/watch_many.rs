@@ -4,35 +4,16 @@ use std::collections::BTreeSet;
 
 use roster::wire::{
     ApiError, Reason,
-    v1::{
-        CancelWatch, CreateWatch, WatchManyRequest, WatchRequest, WatchResponse, watch_many_request::Request,
-        watch_response::Kind,
-    },
+    v1::{WatchManyRequest, WatchRequest, WatchResponse, watch_response::Kind},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::{
-    harness::{Cluster, Node},
-    support::{error_detail, next, next_step, put, record, watch_of},
+    harness::processes::{Cluster, Node},
+    support::{cancel, create, error_detail, next, next_step, put, record, watch_of},
 };
-
-fn create(watch_id: i64, watch: WatchRequest) -> WatchManyRequest {
-    let create = CreateWatch {
-        watch_id,
-        watch: Some(watch),
-    };
-    WatchManyRequest {
-        request: Some(Request::Create(create)),
-    }
-}
-
-fn cancel(watch_id: i64) -> WatchManyRequest {
-    WatchManyRequest {
-        request: Some(Request::Cancel(CancelWatch { watch_id })),
-    }
-}
 
 async fn open(node: &Node) -> (mpsc::Sender<WatchManyRequest>, Streaming<WatchResponse>) {
     let (sender, requests) = mpsc::channel(2_000);
@@ -91,10 +72,10 @@ async fn invalid_watch_does_not_affect_others() {
         (create(7, WatchRequest::default()), 7, "create.watch.selector"),
     ] {
         send(request).await;
-        let (id, why) = canceled(&mut stream).await;
-        let why = why.expect("the error has a reason");
+        let (id, reason) = canceled(&mut stream).await;
+        let reason = reason.expect("the error has a reason");
         assert_eq!(
-            (id, why.reason, why.violations[0].0.as_str()),
+            (id, reason.reason, reason.violations[0].0.as_str()),
             (watch_id, Reason::InvalidField, path)
         );
     }
@@ -133,10 +114,10 @@ async fn stream_is_limited_to_1000_watches() {
             .await
             .expect("the stream is open");
     }
-    let (id, why) = canceled(&mut stream).await;
-    let why = why.expect("the error has a reason");
-    assert_eq!((id, why.reason), (1_001, Reason::TooManyWatches));
-    assert!(why.quota.is_some() && why.retry_after.is_some());
+    let (id, reason) = canceled(&mut stream).await;
+    let reason = reason.expect("the error has a reason");
+    assert_eq!((id, reason.reason), (1_001, Reason::TooManyWatches));
+    assert!(reason.quota.is_some() && reason.retry_after.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,7 +16,7 @@ use roster::{
 use tokio::time::Instant;
 
 use crate::{
-    harness::Cluster,
+    harness::processes::Cluster,
     support::{View, error_detail, key, next, next_step, of, put, record, span, watch_of},
 };
 
@@ -157,7 +157,7 @@ async fn progress_advances_position_of_idle_watch() {
     let mut view = View::default();
     view.reach(&mut watch, elsewhere).await;
     assert!(view.records.is_empty());
-    let began = Instant::now();
+    let started_at = Instant::now();
     for _ in 0..5 {
         assert_eq!(
             next(&mut watch).await.expect("the node sends a message").kind(),
@@ -165,7 +165,7 @@ async fn progress_advances_position_of_idle_watch() {
         );
     }
     assert!(
-        began.elapsed() >= Duration::from_millis(350),
+        started_at.elapsed() >= Duration::from_millis(350),
         "five messages arrived too early"
     );
 }
@@ -221,11 +221,11 @@ async fn watch_resumes_only_positions_of_its_cluster() {
         revision: position.revision + 1_000,
         ..position
     };
-    let refused = client
+    let rejected = client
         .watch(after(future))
         .await
         .expect_err("the position is in the future");
-    assert_eq!(error_detail(&refused).reason, Reason::RevisionInFuture);
+    assert_eq!(error_detail(&rejected).reason, Reason::RevisionInFuture);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -302,11 +302,11 @@ async fn slow_watcher_ends_with_current_view() {
 async fn invalid_watch_returns_reason() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
-    let refused = client
+    let rejected = client
         .watch(WatchRequest::default())
         .await
         .expect_err("there is no selector");
-    let detail = error_detail(&refused);
+    let detail = error_detail(&rejected);
     assert_eq!(
         (detail.reason, detail.violations[0].0.as_str()),
         (Reason::InvalidField, "selector")

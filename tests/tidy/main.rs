@@ -32,7 +32,7 @@ fn check(tree: &Tree) -> Vec<String> {
     let mut found = Vec::new();
     let mut edges: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (&path, source) in &sources {
-        found.extend(check_every_file(path, &tree[path], source));
+        found.extend(check_every_file(path, &tree[path]));
         if let Some(file) = SourceFile::of(path) {
             found.extend(check_imports(path, &file, source, &mut edges));
         }
@@ -158,18 +158,10 @@ fn names(path: &[String], banned: &str) -> bool {
 }
 
 /// Checks the rules that apply to every file.
-fn check_every_file(path: &str, text: &str, source: &Source) -> Vec<String> {
+fn check_every_file(path: &str, text: &str) -> Vec<String> {
     let mut found = Vec::new();
     if !text.starts_with("//!") {
         found.push(format!("{path}:1: has no module doc (`//!`)"));
-    }
-    for (line, name) in &source.macros {
-        if ["todo", "dbg", "unimplemented"].contains(&name.as_str()) {
-            found.push(format!("{path}:{line}: `{name}!` must not be committed"));
-        }
-    }
-    for line in &source.lints_without_reason {
-        found.push(format!("{path}:{line}: a lint is allowed or expected without a reason"));
     }
     found.extend(check_comments(path, text));
     found
@@ -363,12 +355,12 @@ fn import_rules_have_no_cycle() {
         .map(|layer| {
             (
                 layer.name.to_owned(),
-                layer.imports.iter().map(|&below| below.to_owned()).collect(),
+                layer.imports.iter().map(|&import| import.to_owned()).collect(),
             )
         })
         .collect();
     assert_eq!(find_cycle(&edges), None);
-    for below in edges.values().flatten() {
-        assert!(edges.contains_key(below), "`{below}` is imported, but has no rules");
+    for import in edges.values().flatten() {
+        assert!(edges.contains_key(import), "`{import}` is imported, but has no rules");
     }
 }

@@ -10,8 +10,13 @@ const ROWS: usize = 72;
 /// The planned features that a row without a test may name.
 const PLANNED_FEATURES: [&str; 3] = ["*membership*", "*backup*", "*security*"];
 
+/// Returns the text of a file, or an empty text for a directory.
 fn read(path: &str) -> Option<String> {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).ok()
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    if path.is_dir() {
+        return Some(String::new());
+    }
+    fs::read_to_string(path).ok()
 }
 
 /// Returns the texts between backticks.
@@ -38,9 +43,8 @@ fn missing(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
     }) {
         let (path, name) = reference.split_once("::").unwrap_or((reference, ""));
         if name.is_empty() {
-            let is_folder = path.ends_with('/');
-            if !is_folder && read(path).is_none() {
-                missing.push(format!("{path}: no such file"));
+            if read(path).is_none() {
+                missing.push(format!("{path}: no such file or directory"));
             }
             continue;
         }
@@ -117,4 +121,12 @@ fn missing_references_are_found() {
         ]
     );
     assert_eq!(rows(page), (vec![1, 2, 3], vec![2]));
+}
+
+#[test]
+fn missing_directory_is_found() {
+    assert_eq!(
+        missing("`tests/tidy/`, `tests/gone/`", read),
+        ["tests/gone/: no such file or directory"]
+    );
 }

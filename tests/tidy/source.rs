@@ -1,5 +1,5 @@
-//! Extracts what the rules need from a Rust file: the paths that it uses, the modules that it declares, the macros that
-//! it calls, and the lints that it silences. A tokenizer is sufficient for this. It ignores comments and literals.
+//! Extracts what the rules need from a Rust file: the paths that it uses and the modules that it declares.
+//! A tokenizer is sufficient for this. It ignores comments and literals.
 
 /// A path that the file uses. Each leaf of a `use` tree is a path of its own.
 pub(crate) struct Use {
@@ -28,10 +28,6 @@ pub(crate) struct Source {
     pub(crate) uses: Vec<Use>,
     /// The modules that are declared here and defined in other files.
     pub(crate) modules: Vec<Module>,
-    /// The line and the name of each macro call.
-    pub(crate) macros: Vec<(usize, String)>,
-    /// The lines that allow or expect a lint without a reason.
-    pub(crate) lints_without_reason: Vec<usize>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -98,7 +94,7 @@ impl Reader<'_> {
                 self.depth = self.depth.saturating_sub(1);
                 self.inside.retain(|(_, depth)| *depth <= self.depth);
             }
-            "#" if token.kind == Kind::Mark => return self.attribute(source),
+            "#" if token.kind == Kind::Mark => return self.attribute(),
             "mod" if self.is_word(self.at + 1) => return self.module(source),
             "use" if token.kind == Kind::Word => {
                 self.at += 1;
@@ -107,10 +103,7 @@ impl Reader<'_> {
                 }
                 return self.tree(Vec::new(), true, source);
             }
-            name if token.kind == Kind::Word => {
-                if self.text(self.at + 1) == "!" && self.text(self.at + 2) != "=" {
-                    source.macros.push((token.line, name.to_owned()));
-                }
+            _ if token.kind == Kind::Word => {
                 let begins = self.at == 0 || ![".", "::"].contains(&self.text(self.at - 1));
                 if begins && self.text(self.at + 1) == "::" {
                     return self.tree(Vec::new(), false, source);
@@ -189,8 +182,7 @@ impl Reader<'_> {
     }
 
     /// Parses `#[…]` or `#![…]`.
-    fn attribute(&mut self, source: &mut Source) {
-        let line = self.tokens[self.at].line;
+    fn attribute(&mut self) {
         self.at += 1;
         if self.text(self.at) == "!" {
             self.at += 1;
@@ -212,17 +204,6 @@ impl Reader<'_> {
             }
         }
         let inner = &self.tokens[begin..self.at];
-        let words = |wanted: &str| {
-            inner
-                .iter()
-                .any(|token| token.kind == Kind::Word && token.text == wanted)
-        };
-        let silences = inner
-            .windows(2)
-            .any(|pair| ["allow", "expect"].contains(&pair[0].text.as_str()) && pair[1].text == "(");
-        if silences && !words("reason") {
-            source.lints_without_reason.push(line);
-        }
         if inner.get(1).is_some_and(|token| token.text == "path") {
             self.path_attribute = inner
                 .iter()

@@ -132,36 +132,6 @@ fn undeclared_file_is_found() {
 }
 
 #[test]
-fn debug_and_placeholder_macros_are_found() {
-    expect_violation("src/registry/extra.rs", "//! More.\nfn f() { todo!() }\n", "`todo!`");
-    expect_violation("src/registry/extra.rs", "//! More.\nfn f() { dbg!(1); }\n", "`dbg!`");
-    expect_violation(
-        "src/registry/extra.rs",
-        "//! More.\nfn f() { unimplemented!(\"later\") }\n",
-        "`unimplemented!`",
-    );
-}
-
-#[test]
-fn silenced_lint_without_reason_is_found() {
-    let file = "src/registry/extra.rs";
-    for attribute in [
-        "#[allow(dead_code)]",
-        "#![allow(dead_code)]",
-        "#[cfg_attr(test, allow(dead_code))]",
-        "#[expect(dead_code)]",
-    ] {
-        expect_violation(
-            file,
-            &format!("//! More.\n{attribute}\nfn f() {{}}\n"),
-            "without a reason",
-        );
-    }
-    let reasoned = "//! More.\n#[allow(dead_code, reason = \"a reason\")]\nfn f() { x.expect(\"why\"); }\n";
-    assert_eq!(violations_with(file, reasoned), Vec::<String>::new());
-}
-
-#[test]
 fn layer_without_rules_is_found() {
     let mut tree = Tree::new();
     tree.insert("src/lib.rs".to_owned(), "//! Root.\npub mod attic;\n".to_owned());

@@ -10,6 +10,9 @@
 mod compare;
 mod echo;
 mod etcd;
+#[allow(dead_code, reason = "the tests use the rest")]
+#[path = "../../../tests/harness/processes/node.rs"]
+mod harness;
 mod problem;
 mod scale;
 

@@ -9,7 +9,7 @@ use roster::{
 };
 use tokio::time::Instant;
 
-use super::harness::{TIMEOUT, deadline_in, grant_lease, run_test};
+use super::fixture::{TIMEOUT, deadline_in, grant_lease, run_test};
 use crate::writes::{instance, register};
 
 #[test]

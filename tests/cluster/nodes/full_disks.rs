@@ -6,9 +6,9 @@ use roster::{
     watch::HubLimits,
 };
 
-use super::harness::{TIMEOUT, deadline_in, put, run_test};
+use super::fixture::{TIMEOUT, deadline_in, put, run_test};
 use crate::{
-    harness::eventually,
+    harness::in_process::eventually,
     writes::{instance, register},
 };
 

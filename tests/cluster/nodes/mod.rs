@@ -7,8 +7,8 @@
 )]
 
 mod batching;
+mod fixture;
 mod full_disks;
-mod harness;
 mod reads;
 mod renewals;
 mod watch_ids;

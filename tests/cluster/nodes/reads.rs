@@ -5,8 +5,8 @@ use std::time::Duration;
 use roster::{node::NodeError, watch::HubLimits, wire::request::ReadOptions};
 use tokio::time::Instant;
 
-use super::harness::{Nodes, TIMEOUT, deadline_in, run_test};
-use crate::harness::eventually;
+use super::fixture::{Nodes, TIMEOUT, deadline_in, run_test};
+use crate::harness::in_process::eventually;
 
 /// The deadline of the read. It is shorter than the timeout of a read index request, which is 1 s plus 0.5 s of grace
 /// on the forward stream.
@@ -22,14 +22,14 @@ fn read_keeps_deadline_while_read_index_hangs() {
     run_test(3, HubLimits::default(), 2, async |nodes| {
         let (_leader, gate, follower) = nodes.leader_and_follower().await;
         gate.shut();
-        let began = Instant::now();
-        let refused = follower.read(ReadOptions::default(), began + READ_TIMEOUT).await;
-        let took = began.elapsed();
-        assert!(matches!(refused, Err(NodeError::NoQuorum { .. })), "{refused:?}");
+        let started_at = Instant::now();
+        let rejected = follower.read(ReadOptions::default(), started_at + READ_TIMEOUT).await;
+        let elapsed = started_at.elapsed();
+        assert!(matches!(rejected, Err(NodeError::NoQuorum { .. })), "{rejected:?}");
         assert!(gate.reads() > 0, "the leader received no read index request");
         assert!(
-            (READ_TIMEOUT..READ_DURATION_MAX).contains(&took),
-            "a read with a deadline of {READ_TIMEOUT:?} took {took:?}"
+            (READ_TIMEOUT..READ_DURATION_MAX).contains(&elapsed),
+            "a read with a deadline of {READ_TIMEOUT:?} took {elapsed:?}"
         );
     });
 }
@@ -49,7 +49,7 @@ async fn read_during_transfer(nodes: &Nodes) -> bool {
     let (leader, gate, follower) = nodes.leader_and_follower().await;
     gate.shut();
     let swallowed = gate.reads();
-    let began = Instant::now();
+    let started_at = Instant::now();
     let read = {
         let follower = follower.clone();
         tokio::spawn(async move { follower.read(ReadOptions::default(), deadline_in(TIMEOUT)).await })
@@ -59,12 +59,15 @@ async fn read_during_transfer(nodes: &Nodes) -> bool {
     })
     .await;
     assert!(leader.raft().transfer_leadership(TIMEOUT).await);
-    if began.elapsed() > TRANSFER_DURATION_MAX {
+    if started_at.elapsed() > TRANSFER_DURATION_MAX {
         return false;
     }
     let read = read.await.unwrap();
-    let took = began.elapsed();
+    let elapsed = started_at.elapsed();
     assert!(read.is_ok(), "{read:?}");
-    assert!(took < READ_DURATION_MAX, "the read waited for the old leader: {took:?}");
+    assert!(
+        elapsed < READ_DURATION_MAX,
+        "the read waited for the old leader: {elapsed:?}"
+    );
     true
 }

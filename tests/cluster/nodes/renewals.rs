@@ -2,8 +2,8 @@
 
 use roster::{node::Renewed, registry::RenewalOutcome, watch::HubLimits};
 
-use super::harness::{TIMEOUT, grant_lease, run_test};
-use crate::harness::eventually;
+use super::fixture::{TIMEOUT, grant_lease, run_test};
+use crate::harness::in_process::eventually;
 
 #[test]
 fn pending_renewal_switches_to_new_leader() {

@@ -2,50 +2,31 @@
 
 use roster::{
     watch::HubLimits,
-    wire::v1::{
-        CancelWatch, CreateWatch, WatchManyRequest, WatchRequest, WatchResponse, watch_many_request::Request,
-        watch_response::Kind,
-    },
+    wire::v1::{WatchRequest, WatchResponse, watch_response::Kind},
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::harness::{Nodes, put, registry, run_test};
-use crate::support::{next, of};
+use super::fixture::{Nodes, put, registry, run_test};
+use crate::support::{cancel, create, next, of};
 
 /// The number of attempts. The node learns of the new watch and of the old one's end at about the same time, and the
 /// order must not matter.
 const ATTEMPTS: usize = 200;
 
-fn create(watch_id: i64) -> WatchManyRequest {
+async fn reuse_watch_id(nodes: &Nodes) {
+    let node = &nodes.nodes[0];
+    put(node, 0, "there").await;
     let watch = WatchRequest {
         selector: Some(of("web")),
         ..WatchRequest::default()
     };
-    let create = CreateWatch {
-        watch_id,
-        watch: Some(watch),
-    };
-    WatchManyRequest {
-        request: Some(Request::Create(create)),
-    }
-}
-
-fn cancel(watch_id: i64) -> WatchManyRequest {
-    WatchManyRequest {
-        request: Some(Request::Cancel(CancelWatch { watch_id })),
-    }
-}
-
-async fn reuse_watch_id(nodes: &Nodes) {
-    let node = &nodes.nodes[0];
-    put(node, 0, "there").await;
     let (requests, received) = mpsc::channel(8);
     let stream = registry(node).watch_many(ReceiverStream::new(received)).await;
     let mut stream = stream.unwrap().into_inner();
     for turn in 0..ATTEMPTS {
-        requests.send(create(7)).await.unwrap();
+        requests.send(create(7, watch.clone())).await.unwrap();
         let first = message(&mut stream).await;
         assert_eq!(first.kind(), Kind::Snapshot, "turn {turn}: {first:?}");
         requests.send(cancel(7)).await.unwrap();

@@ -16,7 +16,7 @@ use roster::{
 };
 use tonic::Streaming;
 
-use super::harness::{deregister, put, put_many, registry, run_test};
+use super::fixture::{deregister, put, put_many, registry, run_test};
 use crate::support::{View, next, of, span};
 
 /// The time for which the client doesn't read. A node that reaches a quorum confirms its state more often than that,

@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, time::Duration};
 use super::{Case, Findings, options::ns, order::linearizable_revision};
 use crate::{
     description::{Description, time},
-    history::{Answer, Call, Request, RunNanos},
+    history::{Answer, Call, ClientImpact, Request, RunNanos},
 };
 
 /// The number of failures that A1 always allows, because a connection may also break when a fault ends.
@@ -107,7 +107,7 @@ fn spans<'a>(case: &'a Case<'_>, margin: Duration) -> Vec<FaultPeriod<'a>> {
 }
 
 /// Returns the calls that begin and end within a period.
-fn within<'a>(case: &'a Case<'_>, period: &FaultPeriod<'_>) -> impl Iterator<Item = &'a Call> {
+fn calls_during<'a>(case: &'a Case<'_>, period: &FaultPeriod<'_>) -> impl Iterator<Item = &'a Call> {
     let (from, until) = (period.from, period.until);
     let calls = case.history.calls.iter();
     calls.filter(move |call| call.sent >= from && call.ended <= until)
@@ -121,7 +121,7 @@ fn with_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut Fi
         .iter()
         .filter(|period| 2 * period.hit.len() < nodes && !period.none_left && !period.unclear);
     for period in healthy {
-        for call in within(case, period) {
+        for call in calls_during(case, period) {
             // Calls of the client library don't name their node.
             let unhit = call.node.as_deref().is_some_and(|node| !period.hit.contains(node));
             if !unhit {
@@ -144,12 +144,12 @@ fn with_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut Fi
     )]
     let allowed = (all as f64 * (1.0 - least)) as usize;
     if bad.len() > allowed.max(FAILURES_ALWAYS_ALLOWED) {
-        let story = Description::new(format!(
+        let description = Description::new(format!(
             "of {all} calls to nodes that no fault hit, {} failed although there was a majority",
             bad.len()
         ));
-        let story = bad.into_iter().take(5).fold(story, Description::call);
-        findings.add_violation("A1", story);
+        let description = bad.into_iter().take(5).fold(description, Description::call);
+        findings.add_violation("A1", description);
     }
 }
 
@@ -172,17 +172,17 @@ fn is_expected_failure(reason: &str) -> bool {
 fn without_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut Findings<'_>) {
     for period in periods.iter().filter(|period| period.none_left) {
         let needs_it = |call: &&Call| !(period.reads_go_on && call.request.is_read());
-        for call in within(case, period).filter(needs_it) {
+        for call in calls_during(case, period).filter(needs_it) {
             findings.count_checked("A2", 1);
             if linearizable_revision(call).is_some() {
-                let story = Description::new(format!(
+                let description = Description::new(format!(
                     "there was no majority from {} to {}, but a call that needs one succeeded",
                     time(period.from),
                     time(period.until)
                 ));
                 let faults = case.timeline.faults_within(period.from, period.until);
-                let story = faults.fold(story.call(call), Description::fault);
-                findings.add_violation("A2", story);
+                let description = faults.fold(description.call(call), Description::fault);
+                findings.add_violation("A2", description);
             }
         }
     }
@@ -205,15 +205,15 @@ fn hangs(case: &Case<'_>, findings: &mut Findings<'_>) {
             continue;
         }
         findings.count_checked("A2", 1);
-        let took = call.ended - call.sent.min(call.ended);
-        if took > longest && !client_gave_up(&call.answer) {
-            let story = Description::new(format!(
+        let elapsed = call.ended - call.sent.min(call.ended);
+        if elapsed > longest && !client_gave_up(&call.answer) {
+            let description = Description::new(format!(
                 "{node} could respond to its clients, but a call took {} instead of at most {}",
-                time(took),
+                time(elapsed),
                 time(longest)
             ));
             let faults = case.timeline.faults_within(call.sent, call.ended);
-            findings.add_violation("A2", faults.fold(story.call(call), Description::fault));
+            findings.add_violation("A2", faults.fold(description.call(call), Description::fault));
         }
     }
 }
@@ -239,9 +239,7 @@ fn can_answer(case: &Case<'_>, node: &str, call: &Call) -> bool {
         .timeline
         .faults_within(call.sent.saturating_sub(margin), call.ended + margin);
     faults.all(|fault| {
-        let harmless = NODE_CAN_RESPOND.contains(&fault.kind.as_str())
-            && !fault.details.contains("clients: true")
-            && !fault.details.starts_with("docker");
+        let harmless = NODE_CAN_RESPOND.contains(&fault.kind.as_str()) && fault.client_impact == ClientImpact::None;
         let elsewhere = !fault.nodes.is_empty() && !fault.nodes.iter().any(|hit| hit == node);
         harmless || elsewhere && !fault.kind.starts_with("client")
     })
@@ -265,13 +263,13 @@ fn recovery(case: &Case<'_>, findings: &mut Findings<'_>) {
         .iter()
         .any(|call| matches!(call.answer, Answer::Done { .. } | Answer::Rejected { .. }));
     if tried.len() >= WRITES_MIN && !worked {
-        let story = Description::new(format!(
+        let description = Description::new(format!(
             "the last fault ended at {}, but none of {} writes until {} succeeded",
             time(over),
             tried.len(),
             time(by)
         ));
-        let story = tried.into_iter().rev().take(3).fold(story, Description::call);
-        findings.add_violation("A3", story);
+        let description = tried.into_iter().rev().take(3).fold(description, Description::call);
+        findings.add_violation("A3", description);
     }
 }

@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 
 use super::{CheckOptions, check};
-use crate::history::{History, HistoryError};
+use crate::history::History;
 
 /// Arguments of `faults check`
 #[derive(Debug, Args)]
@@ -24,12 +24,12 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> ExitCode {
     let mut code = ExitCode::SUCCESS;
     for file in &arguments.files {
-        match checked(file) {
+        match check_file(file) {
             Ok(true) => {}
             Ok(false) => code = ExitCode::FAILURE,
             Err(error) => {
                 // If stderr is closed, the error can't be reported.
-                let _told = writeln!(io::stderr(), "{}: {error}", file.display());
+                let _ = writeln!(io::stderr(), "{}: {error}", file.display());
                 return ExitCode::from(2);
             }
         }
@@ -37,10 +37,10 @@ pub fn run(arguments: &Arguments) -> ExitCode {
     code
 }
 
-fn checked(file: &Path) -> Result<bool, HistoryError> {
+fn check_file(file: &Path) -> Result<bool, Box<dyn std::error::Error>> {
     let history = History::read(file)?;
-    let report = check(&history, &CheckOptions::default());
+    let report = check(&history, &CheckOptions::load(file, &history.run)?);
     // The exit code reports the result even if stdout is closed.
-    let _told = writeln!(io::stdout(), "{}\n{report}\n", file.display());
+    let _ = writeln!(io::stdout(), "{}\n{report}\n", file.display());
     Ok(report.is_clean())
 }

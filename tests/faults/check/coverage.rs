@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The minimum that must have happened in a run.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RequiredCoverage {
     /// The minimum number of calls that were answered.
     pub done: usize,
@@ -95,8 +95,8 @@ impl Coverage {
             match call.answer {
                 Answer::Done { .. } | Answer::Rejected { .. } => {
                     self.done += 1;
-                    let harmed = !case.timeline.is_calm(call.sent, call.ended);
-                    self.done_during_faults += usize::from(harmed);
+                    let faulty = !case.timeline.is_calm(call.sent, call.ended);
+                    self.done_during_faults += usize::from(faulty);
                 }
                 Answer::Failed { .. } => self.failed += 1,
                 Answer::Unknown { .. } => self.unknown += 1,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::{Case, Findings, options::ns};
 use crate::{
     description::{Description, time},
-    history::{Answer, Call, Fault, RunNanos},
+    history::{Answer, Call, ClientImpact, Fault, RunNanos},
     replay::{Attempt, Group, Position},
 };
 
@@ -109,11 +109,10 @@ fn latest_proposal(case: &Case<'_>, call: &Call) -> Option<RunNanos> {
 /// its deadline.
 fn may_be_delayed(case: &Case<'_>, call: &Call, until: RunNanos) -> bool {
     let hits_node = |fault: &Fault| {
-        let asked = fault.nodes.is_empty() || fault.nodes.iter().any(|node| call.node.as_ref() == Some(node));
+        let is_target = fault.nodes.is_empty() || fault.nodes.iter().any(|node| call.node.as_ref() == Some(node));
         let delays = DELAYS_REQUESTS.iter().any(|kind| fault.kind.starts_with(kind))
-            || fault.details.contains("clients: true")
-            || fault.details.starts_with("docker");
-        asked && delays
+            || fault.client_impact != ClientImpact::None;
+        is_target && delays
     };
     let mut faults = case.timeline.faults_within(call.sent, until);
     let before = call.sent.saturating_sub(ns(CLOCK_READING_MAX));
@@ -129,19 +128,19 @@ fn report_late_attempt(
     earliest: EarliestProposal,
     findings: &mut Findings<'_>,
 ) {
-    let story = Description::new(format!(
+    let description = Description::new(format!(
         "an attempt was proposed after its deadline: an earlier command in the log was sent at {}",
         time(earliest.at)
     ));
     let attempts = group.attempts.iter().take(4).map(|it| it.call);
     let proof = earliest.call.map(|call| &case.history.calls[call]);
-    let story = attempts.chain(proof).fold(story, Description::call);
-    let story = group.attempts.iter().fold(story, |story, it| {
-        story.line(format!(
+    let description = attempts.chain(proof).fold(description, Description::call);
+    let description = group.attempts.iter().fold(description, |description, it| {
+        description.line(format!(
             "attempt {} had a timeout of {}",
             it.call.attempt,
             time(it.call.deadline_ns)
         ))
     });
-    findings.add_violation("I7", story.event(case.witness, position));
+    findings.add_violation("I7", description.event(case.witness, position));
 }

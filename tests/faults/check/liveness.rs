@@ -6,7 +6,7 @@
 use super::{Case, Findings, options::ns};
 use crate::{
     description::{Description, time},
-    history::{RunNanos, Step, WatchStream},
+    history::{ClientImpact, RunNanos, Step, WatchStream},
 };
 
 /// The reason that the recorder sets if a node sent nothing for too long.
@@ -40,7 +40,7 @@ fn delays(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
         }
         findings.count_checked("W11", 1);
         if shown > case.witness.last_at(one.revision) {
-            let story = Description::new(format!(
+            let description = Description::new(format!(
                 "a watch stayed at revision {} until {}, but revision {} had been observed before {}, without faults",
                 one.revision,
                 time(next.at),
@@ -49,7 +49,10 @@ fn delays(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
             ));
             findings.add_violation(
                 "W11",
-                story.step(stream, one).step(stream, next).event(case.witness, shown),
+                description
+                    .step(stream, one)
+                    .step(stream, next)
+                    .event(case.witness, shown),
             );
             return;
         }
@@ -64,12 +67,12 @@ fn silence(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     let last = stream.steps.last().map_or(stream.opened, |step| step.at);
     let calm = ns(case.options.calm_after);
     if case.timeline.is_calm(last.saturating_sub(calm), ended.at) {
-        let story = Description::new(format!(
+        let description = Description::new(format!(
             "a watch received nothing from {} until its client gave up at {}, without faults",
             time(last),
             time(ended.at)
         ));
-        findings.add_violation("W11", add_last_step(stream, story));
+        findings.add_violation("W11", add_last_step(stream, description));
     }
 }
 
@@ -87,14 +90,14 @@ fn cut_off(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     let ended: RunNanos = stream.ended.as_ref().map_or(case.timeline.end, |ended| ended.at);
     let cut = case.timeline.faults.iter().find(|(from, until, fault)| {
         let small = 2 * fault.nodes.len() < case.history.run.nodes as usize;
-        let speaks = !fault.details.contains("clients: true");
+        let reaches_clients = fault.client_impact != ClientImpact::Isolated;
         let alone = case
             .timeline
             .faults_within(*from, from + time_limit)
             .all(|other| other.kind == "partition");
         fault.kind == "partition"
             && small
-            && speaks
+            && reaches_clients
             && fault.nodes.contains(node)
             && stream.opened < *from
             && *until > from + time_limit
@@ -104,13 +107,13 @@ fn cut_off(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     let Some((from, _, fault)) = cut else { return };
     findings.count_checked("W11", 1);
     if ended > from + time_limit {
-        let story = Description::new(format!(
+        let description = Description::new(format!(
             "{node} was cut off from the majority at {}, but a watch with a max_age of {} had not ended by {}",
             time(*from),
             time(max_age),
             time(from + time_limit)
         ));
-        findings.add_violation("W11", add_last_step(stream, story.fault(fault)));
+        findings.add_violation("W11", add_last_step(stream, description.fault(fault)));
     }
 }
 
@@ -126,21 +129,23 @@ fn too_old(case: &Case<'_>, stream: &WatchStream, max_age: u64, findings: &mut F
         }
         let since = first.get_or_insert(step).at;
         if step.at > since + ns(case.options.watch_end_max) {
-            let story = Description::new(format!(
+            let description = Description::new(format!(
                 "a watch with a max_age of {} received steps of an older view from {} to {}",
                 time(max_age),
                 time(since),
                 time(step.at)
             ));
-            let story = first.into_iter().fold(story, |story, step| story.step(stream, step));
-            return findings.add_violation("W11", story.step(stream, step));
+            let description = first
+                .into_iter()
+                .fold(description, |description, step| description.step(stream, step));
+            return findings.add_violation("W11", description.step(stream, step));
         }
     }
 }
 
-fn add_last_step(stream: &WatchStream, story: Description) -> Description {
+fn add_last_step(stream: &WatchStream, description: Description) -> Description {
     match stream.steps.last() {
-        Some(step) => story.step(stream, step),
-        None => story.line(format!("watch {} received nothing", stream.id)),
+        Some(step) => description.step(stream, step),
+        None => description.line(format!("watch {} received nothing", stream.id)),
     }
 }

@@ -1,13 +1,17 @@
 //! The options of the checkers: tolerances, time limits and the required coverage.
 
-use std::time::Duration;
+use std::{fs, io, path::Path, time::Duration};
 
 use roster::wire::request::PROGRESS_DEFAULT;
 
 use super::coverage::RequiredCoverage;
+use crate::history::Run;
+
+/// The extension of the file that stores the options next to a history.
+const EXTENSION: &str = "options.json";
 
 /// Options of the checkers. The defaults are for real processes on a machine that is busy with the run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct CheckOptions {
     /// The maximum difference between the rates of two clocks. Roster's promises hold up to 0.001.
     pub drift: f64,
@@ -93,6 +97,21 @@ impl Default for CheckOptions {
 }
 
 impl CheckOptions {
+    /// Stores the options next to a history, so that `faults check` reaches the same verdict as the run.
+    pub fn save(&self, history_path: &Path) -> io::Result<()> {
+        fs::write(history_path.with_extension(EXTENSION), serde_json::to_vec_pretty(self)?)
+    }
+
+    /// Returns the options that are stored next to a history, or else the defaults for the run's harness.
+    pub fn load(history_path: &Path, run: &Run) -> io::Result<Self> {
+        match fs::read(history_path.with_extension(EXTENSION)) {
+            Ok(json) => Ok(serde_json::from_slice(&json)?),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Err(_) if run.harness == Run::SIMULATION => Ok(Self::in_simulated_time()),
+            Err(_) => Ok(Self::default()),
+        }
+    }
+
     /// Relaxes the time limits, for a machine on which other processes took the CPU time that the cluster needed.
     /// Everything else is checked as usual.
     #[must_use]
@@ -132,6 +151,25 @@ impl CheckOptions {
 }
 
 /// Returns a duration in nanoseconds.
-pub(super) fn ns(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+pub(super) fn ns(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+#[test]
+fn stored_history_keeps_the_options_of_its_run() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join(crate::history::HISTORY_FILE);
+    let run = Run {
+        harness: Run::SIMULATION.into(),
+        seed: 1,
+        nodes: 3,
+        replay: String::new(),
+    };
+    assert_eq!(
+        CheckOptions::load(&path, &run).unwrap(),
+        CheckOptions::in_simulated_time()
+    );
+    let options = CheckOptions::default().on_a_busy_machine();
+    options.save(&path).unwrap();
+    assert_eq!(CheckOptions::load(&path, &run).unwrap(), options);
 }

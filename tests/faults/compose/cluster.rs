@@ -19,7 +19,7 @@ use super::docker::{Project, name};
 use crate::{
     history::Event,
     recorder::Recorder,
-    traffic::{Target, node_sample, node_status, tcp},
+    traffic::{Target, node_sample, node_status},
 };
 
 /// The interval between two samples of a node's status.
@@ -78,18 +78,18 @@ impl Cluster {
         };
         Target {
             nodes: self.all().into_iter().map(|node| (name(node), uri(node))).collect(),
-            connector: tcp(),
+            connector: Default::default(),
         }
     }
 
     /// Returns the status of each node.
     pub(super) async fn statuses(&self) -> Vec<Option<v1::GetNodeStatusResponse>> {
         let target = self.target();
-        let asked = self
+        let requests = self
             .all()
             .into_iter()
             .map(|node| node_status(&target, node, STATUS_MAX));
-        join_all(asked).await.into_iter().map(Result::ok).collect()
+        join_all(requests).await.into_iter().map(Result::ok).collect()
     }
 
     /// Returns the node that claims to lead in the highest term.
@@ -107,9 +107,9 @@ impl Cluster {
     pub(super) async fn wait_ready(&self, nodes: &[usize], within: Duration) -> Result<(), String> {
         let deadline = Instant::now() + within;
         for &node in nodes {
-            while let Err(why) = self.is_ready(node).await {
+            while let Err(reason) = self.is_ready(node).await {
                 if Instant::now() >= deadline {
-                    return Err(format!("{} did not answer within {within:?}: {why}", name(node)));
+                    return Err(format!("{} did not answer within {within:?}: {reason}", name(node)));
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -146,14 +146,14 @@ impl Cluster {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
-            let asked = self.all().into_iter().map(|node| {
+            let requests = self.all().into_iter().map(|node| {
                 let mut client = ClusterClient::new(self.channel(node));
                 async move { timeout(HASH_MAX, client.get_state_hash(GetStateHashRequest { at_index })).await }
             });
             let mut hashes = Vec::new();
-            for answer in join_all(asked).await {
-                match answer {
-                    Ok(Ok(answer)) => hashes.push(answer.into_inner()),
+            for response in join_all(requests).await {
+                match response {
+                    Ok(Ok(response)) => hashes.push(response.into_inner()),
                     Ok(Err(status)) => last = status.message().to_owned(),
                     Err(_elapsed) => last = format!("no state hash at index {at_index} within {HASH_MAX:?}"),
                 }
@@ -195,9 +195,9 @@ impl Cluster {
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 let (sent, life) = (recorder.now(), lives.load(Ordering::SeqCst));
-                let answer = node_status(&target, node, STATUS_MAX).await;
+                let response = node_status(&target, node, STATUS_MAX).await;
                 // A response that spans a restart may come from either process.
-                if let Ok(status) = answer
+                if let Ok(status) = response
                     && lives.load(Ordering::SeqCst) == life
                 {
                     let sample = node_sample(&name(node), (sent, recorder.now()), status, life.saturating_sub(1));

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `docker` | the Docker commands that start, disturb and remove the project |
 //! | `cluster` | requests to the nodes, and samples of their status |
-//! | `harm` | the faults: kill, pause, disconnect, a removed volume, `down` and `up` |
-//! | `stage` | one run, from the first start to collecting the evidence |
+//! | `fault_kind` | the faults: kill, pause, disconnect, a removed volume, `down` and `up` |
+//! | `test_run` | one run, from the first start to collecting the evidence |
 //!
 //! Each run creates a project with its own network and volumes, and removes it at the end, even if the run fails. The
 //! history is kept only if there was a violation. `scripts/compose-test` builds the image.
@@ -27,7 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
     check::{CheckOptions, RequiredCoverage, check},
-    history::{History, Run},
+    history::{HISTORY_FILE, History, Run},
     processes::{
         findings::{Findings, HARNESS},
         gaps::Gaps,
@@ -94,7 +94,7 @@ fn failed(error: &io::Error) -> ExitCode {
 
 /// Does the run and prints the summary. Returns whether there was no violation.
 async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
@@ -126,9 +126,10 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     let cleared = tokio::task::spawn_blocking(move || project.down(true)).await;
     let (history, mut findings) = outcome?;
     cleared.map_err(io::Error::other)??;
-    judge(arguments, &history, busy, &mut findings);
+    let options = judge(arguments, &history, busy, &mut findings);
+    options.save(&folder.join(HISTORY_FILE))?;
     findings.other_campaigns = others.max(other_campaigns());
-    findings.spent = began.elapsed();
+    findings.spent = started_at.elapsed();
     say(format!("\n{findings}"));
     if arguments.ledger {
         Line::of("compose", &findings, seed).append()?;
@@ -137,7 +138,7 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     if is_clean && !arguments.keep {
         fs::remove_dir_all(&folder)?;
     } else {
-        say(format!("evidence: {} (history.jsonl)", folder.display()));
+        say(format!("evidence: {} ({HISTORY_FILE})", folder.display()));
         say(format!("run it again: {}", history.run.replay));
     }
     Ok(is_clean)
@@ -145,29 +146,29 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
 
 /// Starts the project, injects the faults, and returns the history.
 async fn play(arguments: &Arguments, project: Project, run: Run, folder: &Path) -> io::Result<(History, Findings)> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut order = StdRng::seed_from_u64(run.seed);
-    let mut stage = TestRun::open(Cluster::new(project, NODES), run, folder).await?;
-    let span = arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
+    let mut test = TestRun::open(Cluster::new(project, NODES), run, folder).await?;
+    let duration = arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
     'rounds: loop {
-        let mut harms = FaultKind::ALL;
-        harms.shuffle(&mut order);
-        for harm in harms {
-            stage.wait(CALM).await;
-            if span.is_some_and(|span| began.elapsed() >= span) {
+        let mut kinds = FaultKind::ALL;
+        kinds.shuffle(&mut order);
+        for kind in kinds {
+            test.wait(CALM).await;
+            if duration.is_some_and(|duration| started_at.elapsed() >= duration) {
                 break 'rounds;
             }
-            harm.run(&mut stage).await?;
+            kind.run(&mut test).await?;
         }
-        if span.is_none() {
+        if duration.is_none() {
             break;
         }
     }
-    stage.settle().await
+    test.settle().await
 }
 
-/// Checks the history, and adds the results to what was found during the run.
-fn judge(arguments: &Arguments, history: &History, busy: Option<String>, findings: &mut Findings) {
+/// Checks the history, and adds the results to what was found during the run. Returns the options of the checkers.
+fn judge(arguments: &Arguments, history: &History, busy: Option<String>, findings: &mut Findings) -> CheckOptions {
     findings.runs = 1;
     findings.count(history);
     let gaps = Gaps::of(history);
@@ -210,4 +211,5 @@ fn judge(arguments: &Arguments, history: &History, busy: Option<String>, finding
     for violation in report.violations {
         findings.violation(violation.checker, violation.description);
     }
+    options
 }

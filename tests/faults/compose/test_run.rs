@@ -15,7 +15,7 @@ use super::{
     docker::{Project, name},
 };
 use crate::{
-    history::{Event, Fault, History, NodeHash, Run},
+    history::{ClientImpact, Event, Fault, HISTORY_FILE, History, NodeHash, Run, hex},
     processes::{
         committed_log,
         findings::{Findings, HARNESS},
@@ -57,7 +57,7 @@ impl TestRun {
         let all = cluster.all();
         all.iter().for_each(|&node| cluster.count_start(node));
         cluster.wait_ready(&all, TIMEOUT).await.map_err(io::Error::other)?;
-        let recorder = Recorder::to_file(run, &folder.join("history.jsonl"))?;
+        let recorder = Recorder::to_file(run, &folder.join(HISTORY_FILE))?;
         let mut test = Self {
             chance: StdRng::seed_from_u64(options.seed),
             findings: Findings::default(),
@@ -83,8 +83,8 @@ impl TestRun {
     }
 
     /// Waits while the clients continue.
-    pub(super) async fn wait(&self, span: Duration) {
-        sleep(span).await;
+    pub(super) async fn wait(&self, duration: Duration) {
+        sleep(duration).await;
     }
 
     /// Records the beginning of a fault.
@@ -97,6 +97,12 @@ impl TestRun {
             majority_left: nodes.len() * 2 < self.cluster.all().len(),
             from: self.recorder.now(),
             until: None,
+            // A node without its volume exits, so it can't receive a delayed request.
+            client_impact: if kind == "wiped" {
+                ClientImpact::None
+            } else {
+                ClientImpact::Delayed
+            },
             details,
         };
         say(format!(
@@ -159,11 +165,11 @@ impl TestRun {
                         node: name(node),
                         applied_index: hash.applied_index.unsigned_abs(),
                         revision: hash.header.as_ref().map_or(0, |header| header.revision),
-                        hash: committed_log::hex(&hash.hash),
+                        hash: hex(&hash.hash),
                     }));
                 }
             }
-            Err(why) => self.findings.violation("state-hashes", why),
+            Err(reason) => self.findings.violation("state-hashes", reason),
         }
     }
 

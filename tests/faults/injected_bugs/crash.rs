@@ -1,28 +1,29 @@
-//! Crash points: a node ends at each step of writing, installing and purging for a snapshot, and must still have
+//! Crash points: a node crashes at each step of writing, installing and purging for a snapshot, and must still have
 //! everything that it acknowledged when it restarts (`docs/reliability.md`, rows 27 to 29).
 //!
 //! The node runs in a child process: this program again, with `FAILPOINTS` in its environment. The child registers
-//! instances, prints how many were acknowledged, writes a snapshot, and repeats this until it ends at the crash point.
-//! Or it ends while it starts from the files of an earlier child. Then a child without crash points starts in the same
+//! instances, prints how many were acknowledged, writes a snapshot, and repeats this until it hits the crash point.
+//! Or it crashes while starting from the files of an earlier child. Then a child without crash points uses the same
 //! directory and prints how many instances there are.
 
 use std::{os::unix::process::ExitStatusExt as _, path::Path, time::Duration};
 
 use rustix::process::Signal;
 
-use super::single_node::{SetupError, SingleNode};
+use super::{
+    OUTPUT_LINES,
+    single_node::{SetupError, SingleNode},
+};
 use crate::simulate::child::{self, FAILPOINTS_VAR, ProgramOutput};
 
 /// The number of instances that are registered between two snapshots.
 const REGISTERS: u64 = 30;
-/// The number of snapshots after which a node stops that should have ended at a crash point.
+/// The number of snapshots after which a node stops that should have hit a crash point.
 const SNAPSHOTS: u64 = 3;
 /// The maximum duration of one child process, on a busy machine.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(120);
-/// The number of lines of a child's output that are printed.
-const STORY_LINES: usize = 14;
 
-/// A step at which the process may end.
+/// A step at which the process may crash.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CrashPoint {
     /// The name of the crash point in `src/`.
@@ -80,10 +81,10 @@ pub(super) const CRASH_POINTS: &[CrashPoint] = &[
 pub(super) fn test_crash_point(point: &CrashPoint, folder: &Path) -> Result<Result<String, String>, SetupError> {
     let mut acknowledged = 0;
     // Crash twice: only the second time is there an older snapshot.
-    for life in 1..=2_u64 {
-        let switch = format!("{}={}*off->1*panic", point.name, life - 1);
+    for round in 1..=2_u64 {
+        let failpoints = format!("{}={}*off->1*panic", point.name, round - 1);
         let output = match point.phase {
-            Phase::Writing => child("write", folder, Some(&switch))?,
+            Phase::Writing => child("write", folder, Some(&failpoints))?,
             Phase::Installing => {
                 let whole = child("write", folder, None)?;
                 acknowledged = acknowledged.max(last_acknowledged(&whole));
@@ -93,14 +94,14 @@ pub(super) fn test_crash_point(point: &CrashPoint, folder: &Path) -> Result<Resu
         acknowledged = acknowledged.max(last_acknowledged(&output));
         if !crashed_at(point, &output) {
             return Ok(Err(format!(
-                "{}, crash {life}: the process should have crashed at this point, but ended with {}",
+                "{}, crash {round}: the process should have crashed at this point, but ended with {}",
                 point.name,
-                output.describe_end(STORY_LINES)
+                output.describe_end(OUTPUT_LINES)
             )));
         }
         if acknowledged == 0 {
             return Ok(Err(format!(
-                "{}, crash {life}: nothing was acknowledged before the crash, so this run proves nothing",
+                "{}, crash {round}: nothing was acknowledged before the crash, so this run proves nothing",
                 point.name
             )));
         }
@@ -111,16 +112,16 @@ pub(super) fn test_crash_point(point: &CrashPoint, folder: &Path) -> Result<Resu
             Some(listed) if listed >= acknowledged => {}
             Some(listed) => {
                 return Ok(Err(format!(
-                    "{}, crash {life}: {acknowledged} registrations were acknowledged, but only {listed} instances are \
+                    "{}, crash {round}: {acknowledged} registrations were acknowledged, but only {listed} instances are \
                      left",
                     point.name
                 )));
             }
             None => {
                 return Ok(Err(format!(
-                    "{}, crash {life}: the node doesn't restart: {}",
+                    "{}, crash {round}: the node doesn't restart: {}",
                     point.name,
-                    after.describe_end(STORY_LINES)
+                    after.describe_end(OUTPUT_LINES)
                 )));
             }
         }
@@ -130,29 +131,29 @@ pub(super) fn test_crash_point(point: &CrashPoint, folder: &Path) -> Result<Resu
     )))
 }
 
-/// Returns whether the process ended at the crash point: it aborts on a panic, and `fail` puts the name into the
+/// Returns whether the process crashed at the crash point: it aborts on a panic, and `fail` puts the name into the
 /// message.
-fn crashed_at(point: &CrashPoint, said: &ProgramOutput) -> bool {
-    let signal = said.status.and_then(|status| status.signal());
-    let last_words = format!("failpoint {} panic", point.name);
-    signal == Some(Signal::ABORT.as_raw()) && said.errors.contains(&last_words)
+fn crashed_at(point: &CrashPoint, child_output: &ProgramOutput) -> bool {
+    let signal = child_output.status.and_then(|status| status.signal());
+    let panic_message = format!("failpoint {} panic", point.name);
+    signal == Some(Signal::ABORT.as_raw()) && child_output.errors.contains(&panic_message)
 }
 
-fn last_acknowledged(said: &ProgramOutput) -> u64 {
-    let lines = said.output.lines();
+fn last_acknowledged(child_output: &ProgramOutput) -> u64 {
+    let lines = child_output.output.lines();
     let acknowledged = lines.filter_map(|line| line.strip_prefix("acknowledged ")?.parse().ok());
     acknowledged.max().unwrap_or(0)
 }
 
-fn child(part: &str, folder: &Path, switch: Option<&str>) -> Result<ProgramOutput, SetupError> {
-    let said = tempfile::tempdir_in(folder)?;
+fn child(part: &str, folder: &Path, failpoints: Option<&str>) -> Result<ProgramOutput, SetupError> {
+    let output_dir = tempfile::tempdir_in(folder)?;
     let mut command = child::command(&std::env::current_exe()?, Signal::KILL);
     command
         .args(["injected-bugs", "--child", part, "--folder"])
         .arg(folder.join("node"))
         .env_remove(FAILPOINTS_VAR)
-        .envs(switch.map(|switch| (FAILPOINTS_VAR, switch)));
-    Ok(child::run_to_end(&mut command, said.path(), CHILD_TIMEOUT)?)
+        .envs(failpoints.map(|failpoints| (FAILPOINTS_VAR, failpoints)));
+    Ok(child::run_to_end(&mut command, output_dir.path(), CHILD_TIMEOUT)?)
 }
 
 /// Runs the child's part.
@@ -167,20 +168,23 @@ pub(super) fn run_child(part: &str, folder: &Path) -> Result<(), SetupError> {
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let lone = SingleNode::start(folder).await?;
-        let term = lone.wait_until_leader().await?;
+        let single_node = match part {
+            "write" => SingleNode::start_for_snapshots(folder).await?,
+            _ => SingleNode::start(folder).await?,
+        };
+        let term = single_node.wait_until_leader().await?;
         if part == "write" {
             for _ in 0..SNAPSHOTS {
-                let first = lone.hub.view().state.instance_count() as u64;
+                let first = single_node.hub.view().state.instance_count() as u64;
                 for number in first..first + REGISTERS {
-                    lone.register(term, number).await?;
+                    single_node.register(term, number).await?;
                 }
                 super::verdict::print_line(&format!("acknowledged {}", first + REGISTERS));
-                lone.snapshot().await?;
+                single_node.snapshot(term).await?;
             }
         }
-        super::verdict::print_line(&format!("listed {}", lone.hub.view().state.instance_count()));
-        lone.stop().await
+        super::verdict::print_line(&format!("listed {}", single_node.hub.view().state.instance_count()));
+        single_node.stop().await
     })
 }
 
@@ -193,25 +197,28 @@ mod tests {
     #[test]
     fn only_abort_at_the_crash_point_counts() {
         let point = &CRASH_POINTS[0];
-        let said = |status: i32, errors: &str| ProgramOutput {
+        let child_output = |status: i32, errors: &str| ProgramOutput {
             output: String::new(),
             errors: errors.to_owned(),
             status: Some(ExitStatus::from_raw(status)),
         };
         let there = format!("thread 'main' panicked at src/x.rs:\nfailpoint {} panic\n", point.name);
-        assert!(crashed_at(point, &said(6, &there)));
+        assert!(crashed_at(point, &child_output(6, &there)));
         assert!(!crashed_at(
             point,
-            &said(6, "thread 'main' panicked at src/x.rs:\nanother panic\n")
+            &child_output(6, "thread 'main' panicked at src/x.rs:\nanother panic\n")
         ));
-        assert!(!crashed_at(point, &said(9, &there)), "killed by another signal");
-        assert!(!crashed_at(point, &said(1 << 8, &there)), "exited without a signal");
+        assert!(!crashed_at(point, &child_output(9, &there)), "killed by another signal");
+        assert!(
+            !crashed_at(point, &child_output(1 << 8, &there)),
+            "exited without a signal"
+        );
         assert!(
             !crashed_at(
                 point,
                 &ProgramOutput {
                     status: None,
-                    ..said(0, &there)
+                    ..child_output(0, &there)
                 }
             ),
             "hung"

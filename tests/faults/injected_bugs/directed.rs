@@ -15,6 +15,7 @@ use bytes::Bytes;
 use roster::{
     lease_clock::LeaseClock,
     model::{LeaseId, LeaseTime, NodeId, Scope, Selector, Term},
+    peer::Consensus as _,
     registry::State,
     storage::{DataDir, LogStore, Marker, Record},
     watch::{Delivery, Start},
@@ -24,8 +25,8 @@ use roster::{
     },
 };
 
-use super::single_node::{SetupError, SingleNode, copy, identity};
-use crate::writes;
+use super::single_node::{SetupError, SingleNode, identity};
+use crate::harness::{copy_dir, writes};
 
 /// The result of a directed test: a summary, or a description of the violation.
 pub(super) type TestResult = Result<Result<String, String>, SetupError>;
@@ -77,10 +78,10 @@ const TEST_MAX: Duration = Duration::from_secs(180);
 /// Runs a test with a timeout. A test that hangs fails, and its thread is abandoned.
 pub(super) fn run_with_timeout(test: Test, folder: &Path) -> TestResult {
     let folder = folder.to_owned();
-    let (done, found) = mpsc::channel();
+    let (done, result) = mpsc::channel();
     thread::spawn(move || drop(done.send(test(&folder))));
-    match found.recv_timeout(TEST_MAX) {
-        Ok(found) => found,
+    match result.recv_timeout(TEST_MAX) {
+        Ok(result) => result,
         Err(mpsc::RecvTimeoutError::Timeout) => Err(format!("the test didn't end within {TEST_MAX:?}").into()),
         Err(mpsc::RecvTimeoutError::Disconnected) => Err("the test panicked".into()),
     }
@@ -97,7 +98,7 @@ fn block_on<T>(future: impl Future<Output = Result<T, SetupError>>) -> Result<T,
 }
 
 /// Requests a node's vote for a candidate.
-async fn request_vote(lone: &SingleNode, candidate: u64, term: u64) -> Result<bool, SetupError> {
+async fn request_vote(single_node: &SingleNode, candidate: u64, term: u64) -> Result<bool, SetupError> {
     let vote = internal::Vote {
         term,
         node_id: candidate,
@@ -107,8 +108,8 @@ async fn request_vote(lone: &SingleNode, candidate: u64, term: u64) -> Result<bo
         vote: Some(vote),
         ..internal::VoteRequest::default()
     };
-    let answer = lone.raft.serve_vote(NodeId(candidate), request).await?;
-    Ok(answer.granted)
+    let response = single_node.raft.vote(NodeId(candidate), request).await?;
+    Ok(response.granted)
 }
 
 /// Row 18 of `docs/reliability.md`: a node votes, loses power, restarts, and another candidate of the same term
@@ -117,19 +118,19 @@ fn granted_vote_survives_power_cut(folder: &Path) -> TestResult {
     const TERM: u64 = 7;
     block_on(async {
         let (before, after) = (folder.join("before"), folder.join("after"));
-        let lone = SingleNode::start(&before).await?;
-        let syncs = lone.log.sync_count();
-        if !request_vote(&lone, 2, TERM).await? {
+        let single_node = SingleNode::start(&before).await?;
+        let syncs = single_node.log.sync_count();
+        if !request_vote(&single_node, 2, TERM).await? {
             return Err("a new node rejected the first vote request".into());
         }
         // The power cut happens now: the copy lacks everything that was only queued for the writer.
-        copy(&before, &after)?;
-        let synced = lone.log.sync_count() > syncs;
-        lone.stop().await?;
-        let lone = SingleNode::start(&after).await?;
-        let stored = lone.log.marker(Marker::Vote);
-        let twice = request_vote(&lone, 3, TERM).await?;
-        lone.stop().await?;
+        copy_dir(&before, &after)?;
+        let synced = single_node.log.sync_count() > syncs;
+        single_node.stop().await?;
+        let single_node = SingleNode::start(&after).await?;
+        let stored = single_node.log.marker(Marker::Vote);
+        let twice = request_vote(&single_node, 3, TERM).await?;
+        single_node.stop().await?;
         Ok(if twice || !synced || stored.is_none() {
             Err(format!(
                 "in term {TERM}, n1 granted n2 its vote {} a sync; after a power cut, n1 restarted{} and{} granted n3 \
@@ -159,20 +160,20 @@ fn granted_vote_survives_power_cut(folder: &Path) -> TestResult {
 fn acknowledged_write_is_synced(folder: &Path) -> TestResult {
     const WRITES: u64 = 200;
     block_on(async {
-        let lone = SingleNode::start(folder).await?;
-        let term = lone.wait_until_leader().await?;
+        let single_node = SingleNode::start(folder).await?;
+        let term = single_node.wait_until_leader().await?;
         for number in 0..WRITES {
-            let index = lone.register(term, number).await?.index;
-            let durable = lone.log.durable_last_index();
+            let index = single_node.register(term, number).await?.index;
+            let durable = single_node.log.durable_last_index();
             if durable.is_none_or(|durable| durable < index.0) {
-                lone.stop().await?;
+                single_node.stop().await?;
                 return Ok(Err(format!(
                     "the registration of i{number:06} was acknowledged at log index {index}, but the log was synced \
                      only up to {durable:?}"
                 )));
             }
         }
-        lone.stop().await?;
+        single_node.stop().await?;
         Ok(Ok(format!("{WRITES} writes, each synced before it was acknowledged")))
     })
 }
@@ -182,8 +183,8 @@ fn confirmed_append_is_synced(folder: &Path) -> TestResult {
     const APPENDS: u64 = 100;
     let data_dir = DataDir::open(folder)?;
     let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}"))?;
-    data_dir.save_identity(&identity()?)?;
-    let mut found = Ok(format!("{APPENDS} appends, each synced before it was confirmed"));
+    data_dir.save_identity(&identity())?;
+    let mut result = Ok(format!("{APPENDS} appends, each synced before it was confirmed"));
     for index in 0..APPENDS {
         let before = log.sync_count();
         let (done, confirmed) = mpsc::channel();
@@ -194,12 +195,12 @@ fn confirmed_append_is_synced(folder: &Path) -> TestResult {
         log.append(vec![record], Box::new(move |outcome| drop(done.send(outcome))));
         confirmed.recv_timeout(Duration::from_secs(30))??;
         if log.sync_count() == before {
-            found = Err(format!("the append of record {index} was confirmed without a sync"));
+            result = Err(format!("the append of record {index} was confirmed without a sync"));
             break;
         }
     }
     log.flush_and_close()?;
-    Ok(found)
+    Ok(result)
 }
 
 /// Invariant R1 after `kill -9` of all nodes: a node still knows its last commit, although no later write has taken the
@@ -208,14 +209,14 @@ fn commit_marker_survives_kill(folder: &Path) -> TestResult {
     const MARKED_WITHIN: Duration = Duration::from_secs(5);
     let directory = folder.join("node");
     block_on(async {
-        let lone = SingleNode::start(&directory).await?;
-        let term = lone.wait_until_leader().await?;
-        let index = lone.register(term, 0).await?.index;
-        let began = Instant::now();
-        let found = loop {
-            let marker = lone.log.marker(Marker::Committed);
+        let single_node = SingleNode::start(&directory).await?;
+        let term = single_node.wait_until_leader().await?;
+        let index = single_node.register(term, 0).await?.index;
+        let started_at = Instant::now();
+        let result = loop {
+            let marker = single_node.log.marker(Marker::Committed);
             let killed = tempfile::tempdir_in(folder)?;
-            copy(&directory, killed.path())?;
+            copy_dir(&directory, killed.path())?;
             let log = LogStore::open(&DataDir::open(killed.path())?, |error| {
                 panic!("the log failed: {error}")
             })?;
@@ -224,15 +225,15 @@ fn commit_marker_survives_kill(folder: &Path) -> TestResult {
             if marker.is_some() && on_disk == marker {
                 break Ok("the marker of the last commit reached the disk without a later write".to_owned());
             }
-            if began.elapsed() > MARKED_WITHIN {
+            if started_at.elapsed() > MARKED_WITHIN {
                 break Err(format!(
                     "{MARKED_WITHIN:?} after the commit of log index {index}, its marker is still missing on the disk"
                 ));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         };
-        lone.stop().await?;
-        Ok(found)
+        single_node.stop().await?;
+        Ok(result)
     })
 }
 
@@ -240,7 +241,7 @@ fn commit_marker_survives_kill(folder: &Path) -> TestResult {
 /// quorum returns. Until the lease's TTL has passed, no stamp may exceed its deadline.
 fn lease_time_does_not_jump_after_pause(_folder: &Path) -> TestResult {
     let ms = Duration::from_millis;
-    let mut looked_at = 0;
+    let mut checked = 0;
     for silence in (0..=10_000).step_by(250) {
         let ttl = ms(2_000);
         let mut clock = LeaseClock::begin(LeaseTime(0), ms(0));
@@ -249,7 +250,7 @@ fn lease_time_does_not_jump_after_pause(_folder: &Path) -> TestResult {
         for passed in (0..2_000).step_by(100) {
             let now = ms(silence + passed);
             let stamp = clock.step(now, now);
-            looked_at += 1;
+            checked += 1;
             if stamp > deadline {
                 return Ok(Err(format!(
                     "after {silence} ms without a quorum, a renewal was stamped {renewed:?}, so the deadline of its \
@@ -261,7 +262,7 @@ fn lease_time_does_not_jump_after_pause(_folder: &Path) -> TestResult {
         }
     }
     Ok(Ok(format!(
-        "{looked_at} stamps, after 41 different times without a quorum"
+        "{checked} stamps, after 41 different times without a quorum"
     )))
 }
 
@@ -271,20 +272,20 @@ fn watch_receives_acknowledged_changes(folder: &Path) -> TestResult {
     const WRITES: u64 = 50;
     const SOON: Duration = Duration::from_secs(5);
     block_on(async {
-        let lone = SingleNode::start(folder).await?;
-        let term = lone.wait_until_leader().await?;
+        let single_node = SingleNode::start(folder).await?;
+        let term = single_node.wait_until_leader().await?;
         let everything = Selector {
             namespace: None,
             scope: Scope::All,
             serving: false,
             matches: vec![],
         };
-        let mut watch = lone.hub.watch(everything, Start::Now)?;
-        let mut found = Ok(format!("{WRITES} changes, each delivered after it was acknowledged"));
+        let mut watch = single_node.hub.watch(everything, Start::Now)?;
+        let mut result = Ok(format!("{WRITES} changes, each delivered after it was acknowledged"));
         for number in 0..WRITES {
-            let revision = lone.register(term, number).await?.applied.revision;
+            let revision = single_node.register(term, number).await?.applied.revision;
             let Ok(delivery) = tokio::time::timeout(SOON, watch.next()).await else {
-                found = Err(format!(
+                result = Err(format!(
                     "revision {revision} was acknowledged, but {SOON:?} later a watch of all instances had received \
                      nothing after revision {}",
                     watch.position()
@@ -292,15 +293,15 @@ fn watch_receives_acknowledged_changes(folder: &Path) -> TestResult {
                 break;
             };
             if !matches!(&delivery, Delivery::Changes { revision: given, .. } if *given == revision) {
-                found = Err(format!(
+                result = Err(format!(
                     "revision {revision} was acknowledged, but the watch received {delivery:?}"
                 ));
                 break;
             }
         }
         drop(watch);
-        lone.stop().await?;
-        Ok(found)
+        single_node.stop().await?;
+        Ok(result)
     })
 }
 
@@ -321,15 +322,15 @@ fn grant(term: Term, propose_by_ns: u64) -> ForwardRequest {
 /// at all.
 fn forwarded_write_is_rejected_after_deadline(folder: &Path) -> TestResult {
     block_on(async {
-        let lone = SingleNode::start(folder).await?;
-        let term = lone.wait_until_leader().await?;
-        let node = lone.node()?;
+        let single_node = SingleNode::start(folder).await?;
+        let term = single_node.wait_until_leader().await?;
+        let node = single_node.node();
         let late = node.forwarded(NodeId(2), grant(term, 1)).await.response;
-        let leases_after_late = lone.hub.view().state.lease_count();
+        let leases_after_late = single_node.hub.view().state.lease_count();
         let in_time = node.forwarded(NodeId(2), grant(term, u64::MAX)).await.response;
         node.shut_down().await;
         drop(node);
-        lone.stop().await?;
+        single_node.stop().await?;
         if !matches!(in_time, Some(Response::Command(_))) {
             return Err(format!("a GrantLease that arrived in time got the response {in_time:?}").into());
         }
@@ -349,26 +350,26 @@ fn forwarded_write_is_rejected_after_deadline(folder: &Path) -> TestResult {
 /// Row 70: a forwarded write names the term that its sender knows, and the leader of another term rejects it.
 fn forward_for_another_term_is_rejected(folder: &Path) -> TestResult {
     block_on(async {
-        let lone = SingleNode::start(folder).await?;
-        let term = lone.wait_until_leader().await?;
-        let node = lone.node()?;
-        let mut taken = None;
+        let single_node = SingleNode::start(folder).await?;
+        let term = single_node.wait_until_leader().await?;
+        let node = single_node.node();
+        let mut accepted = None;
         for other in [Term(term.0 - 1), Term(term.0 + 1), Term(0)] {
-            let answer = node.forwarded(NodeId(2), grant(other, u64::MAX)).await.response;
-            let refused = matches!(&answer, Some(Response::Failure(failure)) if failure.kind() == forward_failure::Kind::NotLeader);
-            if !refused {
-                taken = Some((other, answer));
+            let response = node.forwarded(NodeId(2), grant(other, u64::MAX)).await.response;
+            let rejected = matches!(&response, Some(Response::Failure(failure)) if failure.kind() == forward_failure::Kind::NotLeader);
+            if !rejected {
+                accepted = Some((other, response));
                 break;
             }
         }
-        let leases = lone.hub.view().state.lease_count();
+        let leases = single_node.hub.view().state.lease_count();
         node.shut_down().await;
         drop(node);
-        lone.stop().await?;
-        Ok(match taken {
-            Some((other, answer)) => Err(format!(
+        single_node.stop().await?;
+        Ok(match accepted {
+            Some((other, response)) => Err(format!(
                 "the leader of term {term} accepted a GrantLease for the leader of term {other}: the response is \
-                 {answer:?}, and there are {leases} leases now"
+                 {response:?}, and there are {leases} leases now"
             )),
             None if leases > 0 => Err(format!(
                 "three GrantLease requests were rejected, but there are {leases} leases"
@@ -381,11 +382,11 @@ fn forward_for_another_term_is_rejected(folder: &Path) -> TestResult {
 /// A read index depends on the confirmations of voters, so a node must confirm only the leader that has its vote.
 fn node_confirms_only_the_leader_it_voted_for(folder: &Path) -> TestResult {
     block_on(async {
-        let lone = SingleNode::start(folder).await?;
-        let term = lone.wait_until_leader().await?;
-        let node = lone.node()?;
+        let single_node = SingleNode::start(folder).await?;
+        let term = single_node.wait_until_leader().await?;
+        let node = single_node.node();
         let own = node.node_id();
-        let asked = [
+        let cases = [
             (own, term, true),
             (own, Term(term.0 - 1), false),
             (own, Term(term.0 + 1), false),
@@ -393,27 +394,27 @@ fn node_confirms_only_the_leader_it_voted_for(folder: &Path) -> TestResult {
             (NodeId(2), Term(term.0 - 1), false),
         ];
         let mut wrong = None;
-        for (leader, of, right) in asked {
-            let question = ForwardRequest {
+        for (leader, of, right) in cases {
+            let request = ForwardRequest {
                 seq: 1,
                 term: of.0,
                 request: Some(Request::ConfirmLeader(ConfirmLeaderRequest {})),
             };
-            let answer = node.forwarded(leader, question).await.response;
-            if matches!(answer, Some(Response::ConfirmedThrough(_))) != right {
-                wrong = Some((leader, of, answer));
+            let response = node.forwarded(leader, request).await.response;
+            if matches!(response, Some(Response::ConfirmedThrough(_))) != right {
+                wrong = Some((leader, of, response));
                 break;
             }
         }
         node.shut_down().await;
         drop(node);
-        lone.stop().await?;
+        single_node.stop().await?;
         Ok(match wrong {
-            Some((leader, of, answer)) => Err(format!(
+            Some((leader, of, response)) => Err(format!(
                 "node {own} voted for itself in term {term}, but when it was asked to confirm node {leader} in term \
-                 {of}, it responded {answer:?}"
+                 {of}, it responded {response:?}"
             )),
-            None => Ok(format!("{} requests, each answered according to the vote", asked.len())),
+            None => Ok(format!("{} requests, each answered according to the vote", cases.len())),
         })
     })
 }
@@ -423,37 +424,37 @@ fn list_pages_have_one_revision(folder: &Path) -> TestResult {
     const BEFORE: u64 = 10;
     const BETWEEN: u64 = 5;
     block_on(async {
-        let lone = SingleNode::start(folder).await?;
-        let term = lone.wait_until_leader().await?;
-        let node = lone.node()?;
+        let single_node = SingleNode::start(folder).await?;
+        let term = single_node.wait_until_leader().await?;
+        let node = single_node.node();
         for number in 0..BEFORE {
-            lone.register(term, number).await?;
+            single_node.register(term, number).await?;
         }
         let first = node.state();
         let pin = node.pin(first.clone());
         for number in BEFORE..BEFORE + BETWEEN {
-            lone.register(term, number).await?;
+            single_node.register(term, number).await?;
         }
         let (next, present) = (node.pinned(pin), node.state());
         node.shut_down().await;
         drop(node);
-        lone.stop().await?;
+        single_node.stop().await?;
         let next = next?;
-        let shown = |state: &State| (state.revision(), state.instance_count());
-        if shown(&present) == shown(&first) {
+        let summary = |state: &State| (state.revision(), state.instance_count());
+        if summary(&present) == summary(&first) {
             return Err("the writes between the pages changed nothing".into());
         }
-        Ok(if shown(&next) == shown(&first) {
+        Ok(if summary(&next) == summary(&first) {
             Ok(format!(
                 "the next page has the same revision and number of instances as the first: {:?}",
-                shown(&next)
+                summary(&next)
             ))
         } else {
             Err(format!(
                 "the first page of a list had {:?} (revision, instances), but {BETWEEN} registrations later the next \
                  one has {:?}",
-                shown(&first),
-                shown(&next)
+                summary(&first),
+                summary(&next)
             ))
         })
     })
@@ -470,8 +471,8 @@ mod tests {
         for (name, test) in ALL.iter().filter(|(name, _)| *name != NEEDS_COMMAND_LINE) {
             let folder = tempfile::tempdir().unwrap();
             match run_with_timeout(*test, folder.path()).unwrap() {
-                Ok(looked_at) => println!("{name}: {looked_at}"),
-                Err(story) => panic!("{name}: {story}"),
+                Ok(checked) => println!("{name}: {checked}"),
+                Err(description) => panic!("{name}: {description}"),
             }
         }
     }

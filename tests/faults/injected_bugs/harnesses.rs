@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::{InjectedBug, single_node::SetupError};
+use super::{InjectedBug, OUTPUT_LINES, single_node::SetupError};
 use crate::simulate::{
     Seed, SeedRun,
     child::{self, FAILPOINTS_VAR, Folders, ProgramOutput},
@@ -22,8 +22,6 @@ const NODES: usize = 3;
 const SECONDS: u64 = 12;
 /// The maximum duration of checking a history.
 const CHECK_MAX: Duration = Duration::from_secs(180);
-/// The maximum number of lines of a violation that are printed.
-const STORY_LINES: usize = 14;
 /// The prefix of a violation in the output of `check` and `run`.
 const VIOLATION_PREFIX: &str = "VIOLATION ";
 
@@ -47,7 +45,7 @@ pub(super) fn simulate(
         nodes: NODES,
     };
     let program = sibling_program("simulation")?;
-    let ran = run_seed(
+    let seed_run = run_seed(
         &program,
         number,
         SECONDS,
@@ -56,18 +54,18 @@ pub(super) fn simulate(
         bug.map(failpoints_value).as_deref(),
     )
     .map_err(|error| format!("seed {seed}: {error}"))?;
-    let told = ran.report.violations.iter();
-    let mut findings: Vec<ReportedViolation> = told
-        .map(|(checker, story)| ReportedViolation {
+    let violations = seed_run.report.violations.iter();
+    let mut findings: Vec<ReportedViolation> = violations
+        .map(|(checker, description)| ReportedViolation {
             checker: checker.clone(),
-            description: story.lines().take(STORY_LINES).collect::<Vec<_>>().join("\n"),
+            description: description.lines().take(OUTPUT_LINES).collect::<Vec<_>>().join("\n"),
         })
         .collect();
     if let SeedRun {
         history: Some(history),
         report,
         ..
-    } = &ran
+    } = &seed_run
         && !report.aborted
     {
         findings.extend(check(history, &folders.disk)?);
@@ -80,14 +78,14 @@ pub(super) fn run_processes(
     bug: Option<&InjectedBug>,
     scenario: &str,
     seed: u64,
-    longest: Duration,
+    timeout: Duration,
     folder: &Path,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
     // End it with SIGTERM, so that it can unmount its disks.
     let mut command = child::command(&std::env::current_exe()?, Signal::TERM);
     command.args(["run", "--seed", &seed.to_string(), "--only", scenario, "--binary"]);
     command.arg(sibling_program("roster-fault-injection")?);
-    run_command(scenario, with_bug(&mut command, bug), folder, longest)
+    run_command(scenario, with_bug(&mut command, bug), folder, timeout)
 }
 
 fn check(history: &Path, disk: &Path) -> Result<Vec<ReportedViolation>, SetupError> {
@@ -102,12 +100,12 @@ fn run_command(
     what: &str,
     command: &mut Command,
     folder: &Path,
-    longest: Duration,
+    timeout: Duration,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
-    let said: ProgramOutput = child::run_to_end(command, folder, longest)?;
-    let findings = parse_violations(&said.output);
-    if findings.is_empty() && !said.succeeded() {
-        return Err(format!("{what} ended with {}", said.describe_end(STORY_LINES)).into());
+    let result: ProgramOutput = child::run_to_end(command, folder, timeout)?;
+    let findings = parse_violations(&result.output);
+    if findings.is_empty() && !result.succeeded() {
+        return Err(format!("{what} exited with {}", result.describe_end(OUTPUT_LINES)).into());
     }
     Ok(findings)
 }
@@ -136,21 +134,21 @@ fn with_bug<'c>(command: &'c mut Command, bug: Option<&InjectedBug>) -> &'c mut 
 /// Parses `VIOLATION NAME: DESCRIPTION`. The description ends at the next violation or an empty line.
 fn parse_violations(output: &str) -> Vec<ReportedViolation> {
     let mut findings: Vec<ReportedViolation> = Vec::new();
-    let mut telling = false;
+    let mut in_description = false;
     for line in output.lines() {
-        if let Some((checker, story)) = line
+        if let Some((checker, description)) = line
             .strip_prefix(VIOLATION_PREFIX)
             .and_then(|rest| rest.split_once(": "))
         {
             findings.push(ReportedViolation {
                 checker: checker.to_owned(),
-                description: story.to_owned(),
+                description: description.to_owned(),
             });
-            telling = true;
+            in_description = true;
         } else if line.trim().is_empty() {
-            telling = false;
-        } else if let Some(last) = findings.last_mut().filter(|_| telling)
-            && last.description.lines().count() < STORY_LINES
+            in_description = false;
+        } else if let Some(last) = findings.last_mut().filter(|_| in_description)
+            && last.description.lines().count() < OUTPUT_LINES
         {
             last.description.push('\n');
             last.description.push_str(line);
@@ -165,8 +163,8 @@ mod tests {
 
     #[test]
     fn violations_are_parsed_with_descriptions() {
-        let said = "checked: I1 4\n\nVIOLATION I4a: a read\n  at 7\n  seed 3\n\nVIOLATION D1: lost\nno more\n";
-        let findings = parse_violations(said);
+        let result = "checked: I1 4\n\nVIOLATION I4a: a read\n  at 7\n  seed 3\n\nVIOLATION D1: lost\nno more\n";
+        let findings = parse_violations(result);
         let names: Vec<_> = findings.iter().map(|finding| finding.checker.as_str()).collect();
         assert_eq!(names, ["I4a", "D1"]);
         assert_eq!(findings[0].description, "a read\n  at 7\n  seed 3");

@@ -8,7 +8,7 @@ use std::{fs, io::Write as _, path::Path, time::Duration};
 use roster::storage::{DataDir, SnapshotStore};
 use rustix::process::Signal;
 
-use super::{directed::TestResult, single_node::SetupError, verdict::print_line};
+use super::{OUTPUT_LINES, directed::TestResult, single_node::SetupError, verdict::print_line};
 use crate::simulate::child::{self, FAILPOINTS_VAR};
 
 /// The mount point of the disk, within the directory.
@@ -21,8 +21,6 @@ const SNAPSHOT_BYTES: usize = 3_000_000;
 const INDEX: u64 = 42;
 /// The maximum duration of the test, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The number of lines of the shell's output that are printed.
-const STORY_LINES: usize = 14;
 
 /// Creates the disk, runs the child, copies the image immediately afterwards, and extracts the files of the copy.
 /// `mount` sets up the loop devices, so the kernel removes them with their mounts, and the mounts end with the shell's
@@ -48,11 +46,11 @@ pub(super) fn committed_snapshot_survives_power_cut(folder: &Path) -> TestResult
         .arg(std::env::current_exe()?)
         .env_remove(FAILPOINTS_VAR)
         .envs(active_failpoints().map(|names| (FAILPOINTS_VAR, names)));
-    let said = child::run_to_end(&mut command, folder, TIMEOUT)?;
-    if !said.output.contains("mounted") || !said.output.lines().any(|line| line == "cut") {
+    let output = child::run_to_end(&mut command, folder, TIMEOUT)?;
+    if !output.output.contains("mounted") || !output.output.lines().any(|line| line == "cut") {
         return Err(format!(
             "can't create a disk image, which needs root, a loop device and ext4: {}",
-            said.describe_end(STORY_LINES)
+            output.describe_end(OUTPUT_LINES)
         )
         .into());
     }
@@ -98,7 +96,7 @@ fn read_back(data: &Path) -> Result<u64, SetupError> {
 pub(super) fn write_snapshot(folder: &Path) -> Result<(), SetupError> {
     let disk = folder.join(DISK);
     let data_dir = DataDir::open(&disk.join("data"))?;
-    data_dir.save_identity(&super::single_node::identity()?)?;
+    data_dir.save_identity(&super::single_node::identity())?;
     let snapshots = SnapshotStore::open(&data_dir)?;
     let mut writer = snapshots.create("cut", INDEX)?;
     writer.write_all(&vec![7; SNAPSHOT_BYTES])?;

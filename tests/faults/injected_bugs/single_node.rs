@@ -1,23 +1,22 @@
 //! A cluster of one node, without an API: the directed tests and the crash points use it.
 
-use std::{
-    error::Error,
-    path::Path,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{error::Error, ops::Deref, path::Path, sync::Arc, time::Duration};
 
 use roster::{
-    model::{ClusterId, Member, NodeId, NodeName, Term},
-    node::{FORMAT_DELAY, MachineClock, Node, NodeParts},
-    peer::{Peers, PeersConfig},
-    raft::{Committed, Raft, RaftOptions},
+    model::{LogIndex, Member, Term},
+    node::{FORMAT_DELAY, MachineClock, Node},
+    raft::Committed,
     storage::{DataDir, Identity, LogStore, SnapshotStore},
-    watch::{Hub, HubLimits},
+    wire::log::Proposal,
 };
+use roster_api::transport::Connector;
 use tokio::runtime::Handle;
 
-use crate::writes::register_entry;
+use crate::harness::{
+    in_process::{self, RaftNode, Settings},
+    poll,
+    writes::register_entry,
+};
 
 /// The maximum duration of every step, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,54 +26,58 @@ const KEPT: u64 = 10;
 /// An error that prevents a test from running.
 pub(super) type SetupError = Box<dyn Error + Send + Sync>;
 
-/// The parts of node 1.
+/// The only node of the cluster, and its log.
 pub(super) struct SingleNode {
-    pub(super) raft: Raft,
-    pub(super) hub: Arc<Hub>,
-    pub(super) peers: Arc<Peers>,
+    inner: RaftNode,
     pub(super) log: LogStore,
 }
 
-/// Returns the node's identity.
-pub(super) fn identity() -> Result<Identity, SetupError> {
-    Ok(Identity {
-        cluster_id: ClusterId::new(0xc0ffee).ok_or("invalid cluster id")?,
-        node_id: NodeId(1),
-        name: NodeName::parse("n1")?,
-    })
+impl Deref for SingleNode {
+    type Target = RaftNode;
+
+    fn deref(&self) -> &RaftNode {
+        &self.inner
+    }
+}
+
+fn member() -> Member {
+    in_process::member(1, "127.0.0.1:1".to_owned())
+}
+
+pub(super) fn identity() -> Identity {
+    in_process::identity(&member())
 }
 
 impl SingleNode {
     /// Starts the node from the contents of a directory.
     pub(super) async fn start(directory: &Path) -> Result<Self, SetupError> {
-        let identity = identity()?;
+        let settings = Settings {
+            kept_behind_snapshot: KEPT,
+            ..Settings::default()
+        };
+        Self::start_with(directory, settings).await
+    }
+
+    /// Starts the node with the low snapshot threshold that [`SingleNode::snapshot`] requires.
+    pub(super) async fn start_for_snapshots(directory: &Path) -> Result<Self, SetupError> {
+        Self::start_with(directory, Settings::short_log(KEPT)).await
+    }
+
+    async fn start_with(directory: &Path, settings: Settings) -> Result<Self, SetupError> {
+        let identity = identity();
         let data_dir = DataDir::open(directory)?;
         let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}"))?;
         data_dir.save_identity(&identity)?;
         let snapshots = SnapshotStore::open(&data_dir)?;
         roster::storage::verify_no_gap(&log, &snapshots)?;
-        let hub = Hub::new(HubLimits::default());
-        let peers = Peers::new(PeersConfig {
-            name: identity.name.clone(),
-            runtime: Handle::current(),
-            connector: Default::default(),
-        });
-        let mut options = RaftOptions::new(identity, Handle::current());
-        options.kept_behind_snapshot = KEPT;
-        let raft = Raft::start(options, log.clone(), snapshots, Arc::clone(&hub), Arc::clone(&peers)).await?;
-        Ok(Self { raft, hub, peers, log })
+        let (connector, runtime) = (Connector::default(), Handle::current());
+        let inner = RaftNode::start(identity, settings, log.clone(), snapshots, connector, runtime).await?;
+        Ok(Self { inner, log })
     }
 
     /// Bootstraps a cluster of this node alone, unless it has one, and waits until it leads. Returns its term.
     pub(super) async fn wait_until_leader(&self) -> Result<Term, SetupError> {
-        let member = Member {
-            node_id: NodeId(1),
-            name: NodeName::parse("n1")?,
-            peer_address: "127.0.0.1:1".to_owned(),
-            client_address: String::new(),
-            voter: true,
-        };
-        match self.raft.initialize(&[member]).await {
+        match self.raft.initialize(&[member()]).await {
             Ok(()) | Err(roster::raft::InitializeError::AlreadyInitialized) => {}
             Err(error) => return Err(error.into()),
         }
@@ -85,46 +88,33 @@ impl SingleNode {
     }
 
     /// Starts the `node` layer. Shut it down before [`SingleNode::stop`].
-    pub(super) fn node(&self) -> Result<Node, SetupError> {
-        let identity = identity()?;
-        Ok(Node::start(NodeParts {
-            cluster_id: identity.cluster_id,
-            node_id: identity.node_id,
-            name: identity.name,
-            raft: self.raft.clone(),
-            hub: Arc::clone(&self.hub),
-            peers: Arc::clone(&self.peers),
-            clock: Arc::new(MachineClock),
-            quorum_timeout: Duration::from_millis(450),
-            format_delay: FORMAT_DELAY,
-        }))
+    pub(super) fn node(&self) -> Node {
+        self.start_node(Arc::new(MachineClock), FORMAT_DELAY)
     }
 
     /// Registers a permanent instance.
     pub(super) async fn register(&self, term: Term, number: u64) -> Result<Committed, SetupError> {
-        let proposal = self.raft.propose(term, register_entry(number));
+        self.commit(term, register_entry(number)).await
+    }
+
+    async fn commit(&self, term: Term, entry: Proposal) -> Result<Committed, SetupError> {
+        let proposal = self.raft.propose(term, entry);
         Ok(tokio::time::timeout(TIMEOUT, proposal)
             .await
             .map_err(|_elapsed| "the proposal timed out")??)
     }
 
-    /// Writes a snapshot and waits until the log is purged up to it.
-    pub(super) async fn snapshot(&self) -> Result<(), SetupError> {
-        let before = self.raft.status().snapshot_index;
-        self.raft.trigger_snapshot().await?;
-        let begun = Instant::now();
-        loop {
+    /// Makes the node take a snapshot, and waits until it has purged its log.
+    pub(super) async fn snapshot(&self, term: Term) -> Result<(), SetupError> {
+        let index = self.commit(term, self.snapshot_entry()).await?.index;
+        // The log is purged in batches, so somewhat more than `KEPT` records may remain.
+        let min_purged = LogIndex(index.0.saturating_sub(2 * KEPT));
+        let result = poll(TIMEOUT, Duration::from_millis(2), async || {
             let status = self.raft.status();
-            if status.snapshot_index > before
-                && status.purged_index.map(|purged| purged.0 + KEPT) >= status.snapshot_index.map(|index| index.0)
-            {
-                return Ok(());
-            }
-            if begun.elapsed() > TIMEOUT {
-                return Err(format!("no snapshot was written, or the log wasn't purged: {status:?}").into());
-            }
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+            (status.snapshot_index >= Some(index) && status.purged_index >= Some(min_purged)).then_some(())
+        })
+        .await;
+        result.ok_or_else(|| format!("timed out waiting for a snapshot and a purge: {:?}", self.raft.status()).into())
     }
 
     /// Stops the node and closes its directory.
@@ -135,19 +125,4 @@ impl SingleNode {
         log.flush_and_close()?;
         Ok(())
     }
-}
-
-/// Copies a directory as a crash could leave it: with everything that was written to its files, synced or not.
-pub(super) fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy(&entry.path(), &target)?;
-        } else {
-            std::fs::copy(entry.path(), target)?;
-        }
-    }
-    Ok(())
 }

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     check::{self, CheckOptions, RequiredCoverage},
-    history::{History, Run},
+    history::{HISTORY_FILE, History, Run},
     traffic,
 };
 
@@ -38,9 +38,8 @@ const FAKE_CLOCKS: [&str; 3] = [
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
-const HISTORY: &str = "history.jsonl";
 const REPORT: &str = "report.txt";
-/// A file in a run's folder that exists until the run has its verdict. If it is still there after the tool has ended,
+/// A file in a run's folder that exists until the run has its verdict. If it is still there after the tool has exited,
 /// the folder wasn't kept on purpose, and `scripts/faults` removes its disk images.
 const UNDER_WAY: &str = "under-way";
 /// The maximum time after the last fault until every node answers again, unless the machine is busy. The nodes were
@@ -99,7 +98,7 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return failed(&error),
     };
-    // This must run on the main thread, because the kernel kills the nodes when the thread that started them ends.
+    // This must run on the main thread, because the kernel kills the nodes when the thread that started them exits.
     let outcome = runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
@@ -141,7 +140,7 @@ struct Campaign<'a> {
 
 /// Does all runs and prints the summary. Returns whether there was no violation.
 async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
@@ -158,17 +157,17 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
         binary,
     };
     say(format!("seed {seed}"));
-    if let Disks::Folders(why) = &campaign.disks {
+    if let Disks::Folders(reason) = &campaign.disks {
         say(format!(
-            "some disk faults will be skipped, because the nodes have no disk images: {why}"
+            "some disk faults will be skipped, because the nodes have no disk images: {reason}"
         ));
     }
     let mut total = Findings::default();
     match arguments.minutes {
         Some(minutes) => {
-            let span = Duration::from_secs_f64(minutes * 60.0);
+            let duration = Duration::from_secs_f64(minutes * 60.0);
             for round in 0.. {
-                let left = span.saturating_sub(began.elapsed());
+                let left = duration.saturating_sub(started_at.elapsed());
                 if left < ROUND / 4 && round > 0 {
                     break;
                 }
@@ -183,7 +182,7 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
             }
         }
     }
-    total.spent = began.elapsed();
+    total.spent = started_at.elapsed();
     say(format!("\n{total}"));
     if arguments.ledger {
         Line::of("processes", &total, seed).append()?;
@@ -206,17 +205,17 @@ fn chosen(only: &[String]) -> io::Result<Vec<&'static Scenario>> {
 
 impl Campaign<'_> {
     fn plan(&self, kind: RunKind, seed: u64) -> Plan {
-        let asked = self.arguments.nodes.as_deref().and_then(|nodes| nodes.parse().ok());
+        let requested_nodes = self.arguments.nodes.as_deref().and_then(|nodes| nodes.parse().ok());
         // Clocks jump in every fourth cluster, and another fourth logs into pipes.
         let (jumps, piped) = match kind {
             RunKind::Scenario(scenario) => (scenario.jumps_clocks(), scenario.leaves_output_unread()),
             RunKind::Random(_) => (seed.is_multiple_of(4), seed % 4 == 2),
         };
         let (nodes, flags) = match kind {
-            RunKind::Scenario(scenario) => (scenario.nodes.or(asked).unwrap_or(3), scenario.flags.to_vec()),
+            RunKind::Scenario(scenario) => (scenario.nodes.or(requested_nodes).unwrap_or(3), scenario.flags.to_vec()),
             // Every third cluster has five nodes.
             RunKind::Random(_) => (
-                asked.unwrap_or(if seed.is_multiple_of(3) { 5 } else { 3 }),
+                requested_nodes.unwrap_or(if seed.is_multiple_of(3) { 5 } else { 3 }),
                 [random::FLAGS, if piped { VERBOSE } else { &[] }].concat(),
             ),
         };
@@ -234,17 +233,17 @@ impl Campaign<'_> {
 
     /// Starts a cluster, injects the faults, and checks the history.
     async fn one(&self, kind: RunKind, seed: u64) -> io::Result<Findings> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let plan = self.plan(kind, seed);
         let folder = self.folder.join(format!("{}-{}-{seed}", kind.name(), plan.nodes));
         fs::create_dir_all(&folder)?;
         fs::write(folder.join(UNDER_WAY), "")?;
         let replay = match kind {
             RunKind::Scenario(scenario) => format!("--seed {seed} --nodes {} --only {}", plan.nodes, scenario.name),
-            RunKind::Random(span) => format!(
+            RunKind::Random(duration) => format!(
                 "--seed {seed} --nodes {} --minutes {:.1}",
                 plan.nodes,
-                span.as_secs_f64() / 60.0
+                duration.as_secs_f64() / 60.0
             ),
         };
         let run = Run {
@@ -260,7 +259,7 @@ impl Campaign<'_> {
         ));
         let (machine, others) = (LoadMonitor::watch(), other_campaigns());
         let (history, mut findings) = match self.play(kind, &plan, run.clone(), &folder).await {
-            Ok(played) => played,
+            Ok(result) => result,
             Err(error) => {
                 // Continue with the next cluster. This one proved nothing, which counts as a violation.
                 let mut findings = Findings::default();
@@ -282,7 +281,7 @@ impl Campaign<'_> {
         }
         judge(kind, &history, busy.is_some(), &folder, &mut findings)?;
         findings.runs = 1;
-        findings.spent = began.elapsed();
+        findings.spent = started_at.elapsed();
         findings.count(&history);
         self.print_result(kind, &findings, &folder, &history);
         if findings.violations.is_empty() && !self.arguments.keep {
@@ -302,11 +301,11 @@ impl Campaign<'_> {
         };
         let mut test = TestRun::open(plan, run, options, folder).await?;
         test.wait(WARM_UP).await;
-        let played = match kind {
+        let result = match kind {
             RunKind::Scenario(scenario) => scenario.run(&mut test).await,
-            RunKind::Random(span) => random::round(&mut test, span).await,
+            RunKind::Random(duration) => random::round(&mut test, duration).await,
         };
-        if let Err(error) = played {
+        if let Err(error) = result {
             let description = format!("the run failed halfway: {error}");
             test.findings.violation(HARNESS, description);
         }
@@ -316,7 +315,7 @@ impl Campaign<'_> {
     fn print_result(&self, kind: RunKind, findings: &Findings, folder: &Path, history: &History) {
         let verdict = match (findings.violations.is_empty(), findings.skipped_scenarios.first()) {
             (true, None) => format!("ok {}", kind.name()),
-            (true, Some((name, why))) => format!("SKIPPED {name} ({why})"),
+            (true, Some((name, reason))) => format!("SKIPPED {name} ({reason})"),
             (false, _) => format!("FAILED {}", kind.name()),
         };
         say(format!(
@@ -333,7 +332,7 @@ impl Campaign<'_> {
         }
         if !findings.violations.is_empty() || self.arguments.keep {
             say(format!(
-                "evidence: {} ({HISTORY}, {REPORT}, logs, disks)",
+                "evidence: {} ({HISTORY_FILE}, {REPORT}, logs, disks)",
                 folder.display()
             ));
             say(format!("run it again: {}", history.run.replay));
@@ -346,12 +345,14 @@ const WARM_UP: Duration = Duration::from_secs(2);
 
 /// Checks the history, and adds the results to what was found during the run.
 fn judge(kind: RunKind, history: &History, busy: bool, folder: &Path, findings: &mut Findings) -> io::Result<()> {
-    let made = kind.check_injections(history, findings);
+    let injections = kind.check_injections(history, findings);
     let mut demands = kind.demands();
-    match &made {
+    match &injections {
         InjectionCheck::All => {}
-        InjectionCheck::Unsupported(why) => {
-            findings.skipped_scenarios.push((kind.name().to_owned(), why.clone()));
+        InjectionCheck::Unsupported(reason) => {
+            findings
+                .skipped_scenarios
+                .push((kind.name().to_owned(), reason.clone()));
             // The history can't contain the effects of faults that weren't injected.
             demands = RequiredCoverage {
                 done: demands.done,
@@ -402,6 +403,7 @@ fn judge(kind: RunKind, history: &History, busy: bool, folder: &Path, findings: 
 
 /// Runs all checkers on the history, and writes their report to the run's folder.
 fn run_checkers(history: &History, options: &CheckOptions, folder: &Path, findings: &mut Findings) -> io::Result<()> {
+    options.save(&folder.join(HISTORY_FILE))?;
     let report = check::check(history, options);
     fs::write(folder.join(REPORT), report.to_string())?;
     say(format!("  {}", report.coverage));

@@ -13,6 +13,7 @@ use roster::wire::v1::{
     GetNodeStatusRequest, GetNodeStatusResponse, GetStateHashRequest, GetStateHashResponse, ListNamespacesRequest,
     cluster_client::ClusterClient, registry_client::RegistryClient,
 };
+use rustix::process::Signal;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -25,6 +26,7 @@ use super::{
     network::{End, Network, Pass},
     server::{Launch, Server},
 };
+use crate::harness::processes::{Addresses, Node};
 
 /// The default ports. Every node can use them, because each has its own loopback address.
 const CLIENT_PORT: u16 = 7400;
@@ -34,7 +36,7 @@ const FIRST_PROXY_PORT: u16 = 8000;
 /// The node that may be unreachable while the cluster forms.
 pub(crate) const LATE_MEMBER: usize = 1;
 /// The delay before the next node learns of the new cluster, so that there is time to disconnect the late member.
-const TOLD_AFTER: Duration = Duration::from_millis(400);
+const BOOTSTRAP_DELAY: Duration = Duration::from_millis(400);
 const FORMED_WITHIN: Duration = Duration::from_secs(60);
 /// The timeout of a status request.
 const STATUS_MAX: Duration = Duration::from_millis(500);
@@ -61,7 +63,7 @@ pub(crate) struct Plan {
     pub(crate) late_member: bool,
 }
 
-/// A cluster. Dropping it ends all processes, unmounts all disks and closes all connections.
+/// A cluster. Dropping it kills all processes, unmounts all disks and closes all connections.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) servers: Vec<Server>,
@@ -74,16 +76,17 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Creates the disks and proxies without starting a node.
     pub(crate) async fn create(plan: &Plan, folder: &Path) -> io::Result<Self> {
-        let addresses = Addresses::free(plan.nodes)?;
-        let listed: Vec<String> = (0..plan.nodes)
-            .map(|node| format!("n{}={}", node + 1, addresses.peer_proxy(node)))
-            .collect();
+        let subnet = Subnet::free(plan.nodes)?;
+        let addresses = (0..plan.nodes).map(|node| Addresses {
+            client: subnet.client(node),
+            peer: subnet.peer(node),
+            advertised: subnet.peer_proxy(node),
+        });
         let mut cluster = Self {
             servers: Vec::new(),
             network: Network::new(),
             launch: Launch {
                 binary: plan.binary.clone(),
-                initial_cluster: listed.join(","),
                 flags: plan.flags.clone(),
                 fake_clock: plan.fake_clock.clone(),
                 piped: plan.piped,
@@ -91,22 +94,22 @@ impl Cluster {
             channels: Vec::new(),
             clients: plan.clients,
         };
-        for node in 0..plan.nodes {
-            let name = format!("n{}", node + 1);
-            let (client, peer, proxy) = (addresses.client(node), addresses.peer(node), addresses.peer_proxy(node));
-            cluster.network.add(None, node, proxy, peer).await?;
+        for (node, process) in Node::cluster(folder, addresses).into_iter().enumerate() {
+            let Addresses {
+                client,
+                peer,
+                advertised,
+            } = process.addresses;
+            cluster.network.add(None, node, advertised, peer).await?;
             for number in 0..plan.clients {
-                let listen = addresses.client_proxy(node, number);
+                let listen = subnet.client_proxy(node, number);
                 cluster
                     .network
                     .add(Some(End::Client(number)), node, listen, client)
                     .await?;
             }
-            let disk = plan.disks.make(folder, &name, node)?;
-            let log = folder.join(format!("{name}.log"));
-            cluster
-                .servers
-                .push(Server::new(name, [client, peer, proxy], disk, log));
+            let disk = plan.disks.make(folder, &process.name, node)?;
+            cluster.servers.push(Server::new(process, disk));
             let endpoint = Endpoint::from_shared(format!("http://{client}")).map_err(io::Error::other)?;
             cluster
                 .channels
@@ -124,7 +127,7 @@ impl Cluster {
         );
         let uri = |server: &Server| {
             let port = FIRST_PROXY_PORT + u16::try_from(client).unwrap_or(u16::MAX);
-            let authority = SocketAddr::new(server.advertised.ip(), port).to_string();
+            let authority = SocketAddr::new(server.addresses.advertised.ip(), port).to_string();
             let uri = http::Uri::builder()
                 .scheme("http")
                 .authority(authority)
@@ -141,7 +144,7 @@ impl Cluster {
     pub(crate) fn start(&mut self, node: usize) -> io::Result<()> {
         let server = &mut self.servers[node];
         let pid = server.start(&self.launch)?;
-        server.may_end = false;
+        server.may_exit = false;
         self.network.set_pid(node, Some(pid));
         Ok(())
     }
@@ -149,24 +152,24 @@ impl Cluster {
     /// Disconnects [`LATE_MEMBER`] after it has stored its identity, and before the cluster's log begins. Must be
     /// called right after the first start of all nodes.
     pub(crate) async fn cut_off_late_member(&self) -> io::Result<()> {
-        let ways = self.network.links();
+        let links = self.network.links();
         let others = self.all().into_iter().filter(|node| *node != LATE_MEMBER);
-        let links = others.map(|other| (End::Node(other), End::Node(LATE_MEMBER)));
-        let links: Vec<(End, End)> = links.collect();
+        let pairs = others.map(|other| (End::Node(other), End::Node(LATE_MEMBER)));
+        let pairs: Vec<(End, End)> = pairs.collect();
         // The first node contacts the others in order, one at a time, and then begins the log.
         let next = LATE_MEMBER + 1;
-        let told = (End::Node(0), End::Node(next));
-        ways.change(told, |flow| flow.delay = TOLD_AFTER);
+        let delayed_link = (End::Node(0), End::Node(next));
+        links.change(delayed_link, |flow| flow.delay = BOOTSTRAP_DELAY);
         self.wait_identity(LATE_MEMBER).await?;
-        for (other, member) in &links {
-            ways.change((*other, *member), |flow| flow.pass = Pass::Held);
+        for (other, member) in &pairs {
+            links.change((*other, *member), |flow| flow.pass = Pass::Held);
         }
         // The first node contacts the next one once it has the member's response.
         self.wait_identity(next).await?;
-        for (other, member) in &links {
-            ways.change((*member, *other), |flow| flow.pass = Pass::Held);
+        for (other, member) in &pairs {
+            links.change((*member, *other), |flow| flow.pass = Pass::Held);
         }
-        ways.change(told, |flow| flow.delay = Duration::ZERO);
+        links.change(delayed_link, |flow| flow.delay = Duration::ZERO);
         Ok(())
     }
 
@@ -183,10 +186,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends SIGKILL to all of these nodes at once, and waits until they have ended.
+    /// Sends SIGKILL to all of these nodes at once, and waits until they have exited.
     pub(crate) fn kill(&mut self, nodes: &[usize]) {
         for &node in nodes {
-            self.servers[node].send_kill();
+            self.servers[node].signal(Signal::KILL);
         }
         for &node in nodes {
             self.servers[node].kill();
@@ -196,21 +199,21 @@ impl Cluster {
 
     /// Sends SIGTERM to a node and returns whether it exited with 0 in time. Kills it otherwise.
     pub(crate) fn stop(&mut self, node: usize) -> bool {
-        let in_order = self.servers[node].stop();
+        let clean_exit = self.servers[node].stop();
         self.network.set_pid(node, None);
-        in_order
+        clean_exit
     }
 
     /// Returns the status of a node, or `None` if it doesn't respond in time.
     pub(crate) async fn status(&self, node: usize) -> Option<GetNodeStatusResponse> {
         let mut client = ClusterClient::new(self.channels[node].clone());
-        let answer = timeout(STATUS_MAX, client.get_node_status(GetNodeStatusRequest {})).await;
-        answer.ok()?.ok().map(tonic::Response::into_inner)
+        let response = timeout(STATUS_MAX, client.get_node_status(GetNodeStatusRequest {})).await;
+        response.ok()?.ok().map(tonic::Response::into_inner)
     }
 
     /// Returns a counter from a node's metrics: 0 if it has none of that name, `None` if it doesn't respond in time.
     pub(crate) async fn counter(&self, node: usize, name: &str) -> Option<u64> {
-        let address = self.servers[node].client_address;
+        let address = self.servers[node].addresses.client;
         let page = timeout(STATUS_MAX, async {
             let mut stream = TcpStream::connect(address).await?;
             let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
@@ -262,30 +265,30 @@ impl Cluster {
     ///
     /// If one doesn't, returns its name and its last error.
     pub(crate) async fn wait_ready(&mut self, nodes: &[usize], within: Duration) -> Result<Duration, String> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         for &node in nodes {
             loop {
                 let mut client = RegistryClient::new(self.channels[node].clone());
-                let asked = ListNamespacesRequest {
+                let request = ListNamespacesRequest {
                     page_size: 1,
                     ..ListNamespacesRequest::default()
                 };
-                let said = match timeout(READ_MAX, client.list_namespaces(asked)).await {
+                let message = match timeout(READ_MAX, client.list_namespaces(request)).await {
                     Ok(Ok(_)) => break,
                     Ok(Err(status)) => status.message().to_owned(),
                     Err(_elapsed) => "no response".to_owned(),
                 };
                 let server = &mut self.servers[node];
-                if let Some(status) = server.ended() {
+                if let Some(status) = server.exit_status() {
                     return Err(format!("{} exited ({status}): {}", server.name, server.log_tail()));
                 }
-                if began.elapsed() > within {
-                    return Err(format!("{} did not answer within {within:?}: {said}", server.name));
+                if started_at.elapsed() > within {
+                    return Err(format!("{} did not answer within {within:?}: {message}", server.name));
                 }
                 sleep(POLL_INTERVAL).await;
             }
         }
-        Ok(began.elapsed())
+        Ok(started_at.elapsed())
     }
 
     /// Returns the number of clients that have proxies.
@@ -325,10 +328,10 @@ impl Cluster {
             .iter_mut()
             .map(|server| server.is_running() && !server.paused)
             .collect();
-        let ways = self.network.links();
+        let links = self.network.links();
         let together = |a: usize, b: usize| {
             let ends = (End::Node(a), End::Node(b));
-            a == b || (ways.passes(ends.0, ends.1) && ways.passes(ends.1, ends.0))
+            a == b || (links.passes(ends.0, ends.1) && links.passes(ends.1, ends.0))
         };
         let fit = |b: usize| runs[b] && counts(&self.servers[b]);
         let all = 0..self.servers.len();
@@ -360,7 +363,7 @@ impl Cluster {
     ///
     /// The log must be growing. It is while there are leases, because the leader then keeps proposing stamps.
     pub(crate) async fn state_hashes(&self) -> Result<Vec<GetStateHashResponse>, String> {
-        let mut last = String::new();
+        let mut last = "no node returned its status".to_owned();
         for _ in 0..HASH_TRIES {
             let statuses = self.statuses().await;
             let Some(newest) = statuses.iter().flatten().map(|status| status.applied_index).max() else {
@@ -368,14 +371,14 @@ impl Cluster {
                 continue;
             };
             let at_index = newest + HASH_AHEAD;
-            let asked = self.channels.iter().map(|channel| {
+            let requests = self.channels.iter().map(|channel| {
                 let mut client = ClusterClient::new(channel.clone());
                 async move { timeout(HASH_MAX, client.get_state_hash(GetStateHashRequest { at_index })).await }
             });
             let mut hashes = Vec::new();
-            for answer in join_all(asked).await {
-                match answer {
-                    Ok(Ok(answer)) => hashes.push(answer.into_inner()),
+            for response in join_all(requests).await {
+                match response {
+                    Ok(Ok(response)) => hashes.push(response.into_inner()),
                     Ok(Err(status)) => last = status.message().to_owned(),
                     Err(_elapsed) => last = format!("no state hash at index {at_index} within {HASH_MAX:?}"),
                 }
@@ -390,19 +393,19 @@ impl Cluster {
 
 /// The loopback addresses of a cluster. Each node has one for itself and another for its proxies. Therefore, no
 /// outgoing connection of another process can take a node's port while the node is down.
-struct Addresses([u8; 2]);
+struct Subnet([u8; 2]);
 
-impl Addresses {
+impl Subnet {
     /// Returns an unused part of 127.0.0.0/8.
     fn free(nodes: usize) -> io::Result<Self> {
         let mut last = None;
         for _ in 0..100 {
-            let mut chance = rand::rng();
-            let addresses = Self([chance.random_range(65..=250), chance.random_range(1..=250)]);
-            let wanted = (0..nodes).flat_map(|node| [addresses.client(node), addresses.peer_proxy(node)]);
+            let mut rng = rand::rng();
+            let subnet = Self([rng.random_range(65..=250), rng.random_range(1..=250)]);
+            let wanted = (0..nodes).flat_map(|node| [subnet.client(node), subnet.peer_proxy(node)]);
             let bound: io::Result<Vec<TcpListener>> = wanted.map(TcpListener::bind).collect();
             match bound {
-                Ok(_free) => return Ok(addresses),
+                Ok(_free) => return Ok(subnet),
                 Err(error) => last = Some(error),
             }
         }

@@ -8,7 +8,7 @@ use roster::{
     wire::internal::{LogRecord, log_record::Payload as LogPayload},
 };
 
-use crate::history::{Entry, NodeLog, Payload};
+use crate::history::{Entry, NodeLog, Payload, hex};
 
 /// The name under which a lost log entry is reported.
 pub(crate) const LOG_IS_WHOLE: &str = "log-is-whole";
@@ -48,13 +48,13 @@ pub(crate) fn read_committed_log(node: &str, data: &Path, from: u64, through: u6
     };
     let (mut next, end) = (first.max(from), last.min(through) + 1);
     while next < end {
-        let piece = log.read(next..end, PIECE_BYTES).map_err(io::Error::other)?;
-        if piece.is_empty() {
+        let chunk = log.read(next..end, PIECE_BYTES).map_err(io::Error::other)?;
+        if chunk.is_empty() {
             return Err(io::Error::other(format!(
                 "{node}: record {next} is missing from the log"
             )));
         }
-        for record in piece {
+        for record in chunk {
             records.push(read(node, record.index, &record.bytes)?);
             next = record.index + 1;
         }
@@ -92,16 +92,4 @@ fn read(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLog> {
         term: record.term,
         payload,
     })
-}
-
-/// Returns the bytes as lower-case hexadecimal digits.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            // Writing to a string can't fail.
-            let _written = write!(text, "{byte:02x}");
-            text
-        })
 }

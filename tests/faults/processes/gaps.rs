@@ -106,15 +106,15 @@ impl Gaps {
 
     fn note(&mut self, row: GapCause, (writes, renewals): (&[RunNanos], &[RunNanos]), from: RunNanos, until: RunNanos) {
         let (of_writes, of_renewals) = self.rows.entry(row).or_default();
-        of_renewals.extend(longest(renewals, from, until).map(|(_, span)| span));
-        let Some((since, span)) = longest(writes, from, until) else {
+        of_renewals.extend(longest(renewals, from, until).map(|(_, duration)| duration));
+        let Some((since, duration)) = longest(writes, from, until) else {
             return;
         };
-        of_writes.push(span);
-        if span > row.longest() {
+        of_writes.push(duration);
+        if duration > row.longest() {
             self.too_long.push(format!(
                 "no write was acknowledged for {} ms, starting at {} (fault: {}, from {} to {}); the limit is {} ms",
-                span.as_millis(),
+                duration.as_millis(),
                 time(since),
                 row.name(),
                 time(from),
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn longest_gap_may_begin_before_the_window() {
         let moments = [0, 10, 20, 70, 80, 300];
-        let gap = |since, span| Some((since, Duration::from_nanos(span)));
+        let gap = |since, duration| Some((since, Duration::from_nanos(duration)));
         assert_eq!(longest(&moments, 15, 75), gap(20, 50));
         assert_eq!(longest(&moments, 0, 9), gap(0, 10));
         assert_eq!(longest(&moments, 75, 90), gap(80, 220));
@@ -253,7 +253,7 @@ mod tests {
 
     /// Returns a history with a fault that hits the leader from 10 s to 25 s. Writes are sent every 100 ms. From the
     /// start of the fault on, none is acknowledged for `silent_ms`, or ever again unless `back` is true.
-    fn harmed(kind: &str, silent_ms: RunNanos, back: bool) -> History {
+    fn faulty(kind: &str, silent_ms: RunNanos, back: bool) -> History {
         let mut history = History::new(Run {
             harness: "test".to_owned(),
             seed: 1,
@@ -267,6 +267,7 @@ mod tests {
             majority_left: true,
             from: 10_000 * MS,
             until: Some(25_000 * MS),
+            client_impact: Default::default(),
             details: String::new(),
         });
         for ms in (0..40_000).step_by(100) {
@@ -295,27 +296,27 @@ mod tests {
             ("unread_log", 2_000),
         ] {
             assert!(
-                Gaps::of(&harmed(kind, bound_ms, true)).too_long().is_empty(),
+                Gaps::of(&faulty(kind, bound_ms, true)).too_long().is_empty(),
                 "{kind}, {bound_ms} ms"
             );
-            let gaps = Gaps::of(&harmed(kind, bound_ms + 100, true));
+            let gaps = Gaps::of(&faulty(kind, bound_ms + 100, true));
             assert_eq!(gaps.too_long().len(), 1, "{kind}, {gaps:?}");
         }
         // There is no limit for other faults.
-        assert!(Gaps::of(&harmed("slow_sync", 30_000, true)).too_long().is_empty());
+        assert!(Gaps::of(&faulty("slow_sync", 30_000, true)).too_long().is_empty());
     }
 
     #[test]
     fn gap_without_recovery_is_reported() {
         for kind in ["kill", "pause", "disk_frozen"] {
-            let gaps = Gaps::of(&harmed(kind, 0, false));
+            let gaps = Gaps::of(&faulty(kind, 0, false));
             assert_eq!(gaps.too_long().len(), 1, "{kind}: {gaps:?}");
         }
     }
 
     #[test]
     fn overlapping_faults_are_ignored() {
-        let mut history = harmed("kill", 9_000, true);
+        let mut history = faulty("kill", 9_000, true);
         let other = Fault {
             kind: "delay".to_owned(),
             ..history.faults[0].clone()

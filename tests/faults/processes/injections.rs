@@ -64,6 +64,7 @@ mod tests {
             majority_left: true,
             from: 0,
             until: Some(1),
+            client_impact: Default::default(),
             details: String::new(),
         };
         let mut history = History::new(Run {

@@ -31,7 +31,7 @@ impl RunKind {
     /// Returns whether nodes that no fault hits must answer as usual. That isn't so in the `snapshots` scenario, where
     /// the harness pauses nodes to copy their logs.
     pub(crate) fn is_timely(self) -> bool {
-        !matches!(self, Self::Scenario(scenario) if scenario.name == "snapshots")
+        !matches!(self, Self::Scenario(scenario) if scenario.installs_snapshots)
     }
 
     /// Returns how long traffic continues after the last fault.
@@ -57,7 +57,7 @@ impl RunKind {
         match self {
             Self::Scenario(scenario) => scenario.demands(),
             // The end of the campaign cuts this round short, so little may happen in it.
-            Self::Random(span) if span < ROUND => RequiredCoverage::default(),
+            Self::Random(duration) if duration < ROUND => RequiredCoverage::default(),
             Self::Random(_) => RequiredCoverage {
                 done: 1_000,
                 done_during_faults: 100,

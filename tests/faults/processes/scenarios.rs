@@ -1,5 +1,5 @@
 //! The table of scenarios. Most are lists of faults with their durations and the pauses between them. The others are
-//! functions in `stories/`.
+//! functions in `custom_scenarios/`.
 
 use std::{io, pin::Pin, time::Duration};
 
@@ -40,6 +40,8 @@ pub(crate) struct Scenario {
     pub(crate) nodes: Option<usize>,
     /// Whether a member is unreachable while the cluster forms.
     pub(crate) late_member: bool,
+    /// Whether followers must install snapshots. The harness then pauses nodes to copy their logs before a purge.
+    pub(crate) installs_snapshots: bool,
     /// Additional options of the nodes.
     pub(crate) flags: &'static [&'static str],
     pub(crate) script: Script,
@@ -54,6 +56,7 @@ impl Scenario {
             about,
             nodes: None,
             late_member: false,
+            installs_snapshots: false,
             flags: &[],
             script: Script::Steps(steps),
             declared: (&[], 0),
@@ -71,20 +74,28 @@ impl Scenario {
         }
     }
 
-    const fn story(
+    const fn with_snapshot_installs(self) -> Self {
+        Self {
+            installs_snapshots: true,
+            ..self
+        }
+    }
+
+    const fn custom(
         name: &'static str,
         about: &'static str,
-        told: (&'static [(&'static str, u64)], u64),
-        story: CustomScript,
+        declared: (&'static [(&'static str, u64)], u64),
+        script: CustomScript,
     ) -> Self {
         Self {
             name,
             about,
             nodes: None,
             late_member: false,
+            installs_snapshots: false,
             flags: &[],
-            script: Script::CustomScript(story),
-            declared: told,
+            script: Script::CustomScript(script),
+            declared,
         }
     }
 
@@ -92,7 +103,7 @@ impl Scenario {
         Self { flags, ..self }
     }
 
-    fn harms(&self) -> &'static [Step] {
+    fn fault_steps(&self) -> &'static [Step] {
         match self.script {
             Script::Steps(steps) => steps,
             Script::CustomScript(_) => &[],
@@ -101,20 +112,22 @@ impl Scenario {
 
     /// Returns whether the scenario needs libfaketime.
     pub(crate) fn jumps_clocks(&self) -> bool {
-        self.harms()
+        self.fault_steps()
             .iter()
             .any(|step| matches!(step.0, FaultKind::Clock { .. }))
     }
 
     /// Returns whether the nodes must log into a pipe.
     pub(crate) fn leaves_output_unread(&self) -> bool {
-        self.harms().iter().any(|step| matches!(step.0, FaultKind::Unread(_)))
+        self.fault_steps()
+            .iter()
+            .any(|step| matches!(step.0, FaultKind::Unread(_)))
     }
 
     /// Returns the number of faults of each kind that the scenario must inject. Otherwise, it proves nothing.
     pub(crate) fn injections(&self) -> FaultCounts {
         let mut wanted: FaultCounts = self.declared.0.iter().copied().collect();
-        for Step(fault, _, _, times) in self.harms() {
+        for Step(fault, _, _, times) in self.fault_steps() {
             *wanted.entry(fault.kind()).or_default() += u64::from(*times);
         }
         wanted
@@ -133,13 +146,13 @@ impl Scenario {
     pub(crate) fn expected(&self) -> Duration {
         let step =
             |Step(_, hold_ms, rest_ms, times): &Step| (Duration::from_millis(hold_ms + rest_ms) + STEP_COSTS) * *times;
-        let steps: Duration = self.harms().iter().map(step).sum();
+        let steps: Duration = self.fault_steps().iter().map(step).sum();
         RUN_COSTS + steps + Duration::from_secs(self.declared.1) + self.calm_end()
     }
 
     /// Returns what the history must contain besides the injected faults, because the run proves nothing otherwise.
     pub(crate) fn demands(&self) -> RequiredCoverage {
-        let any = |wanted: fn(FaultKind) -> bool| self.harms().iter().any(|step| wanted(step.0));
+        let any = |wanted: fn(FaultKind) -> bool| self.fault_steps().iter().any(|step| wanted(step.0));
         RequiredCoverage {
             done: 200,
             leader_hit: any(|fault| {
@@ -150,7 +163,7 @@ impl Scenario {
                 all || fault.needs_leader()
             }),
             leader_changes: usize::from(any(|fault| {
-                let ends_it = matches!(
+                let deposes = matches!(
                     fault,
                     FaultKind::Kill(_)
                         | FaultKind::Stop(_)
@@ -158,7 +171,7 @@ impl Scenario {
                         | FaultKind::SyncError(_)
                         | FaultKind::Isolate { .. }
                 );
-                ends_it && fault.needs_leader()
+                deposes && fault.needs_leader()
             })),
             majority_lost: any(|fault| {
                 let takes_nodes = matches!(
@@ -167,7 +180,7 @@ impl Scenario {
                 );
                 takes_nodes && matches!(fault.targets(), Targets::Quorum | Targets::All)
             }),
-            snapshot_installed: self.name == "snapshots",
+            snapshot_installed: self.installs_snapshots,
             resume: true,
             ..RequiredCoverage::default()
         }
@@ -175,10 +188,10 @@ impl Scenario {
 
     /// Runs the scenario on a cluster without faults.
     pub(crate) async fn run(&self, test: &mut TestRun) -> io::Result<()> {
-        if let Script::CustomScript(story) = self.script {
-            return story(test).await;
+        if let Script::CustomScript(script) = self.script {
+            return script(test).await;
         }
-        for &Step(fault, hold_ms, rest_ms, times) in self.harms() {
+        for &Step(fault, hold_ms, rest_ms, times) in self.fault_steps() {
             for done in 0..times {
                 test.wait(Duration::from_millis(rest_ms)).await;
                 match ActiveFault::inject_when_possible(test, fault).await? {
@@ -187,10 +200,10 @@ impl Scenario {
                         held.revert(test).await?;
                     }
                     InjectionResult::NoTarget => test.findings.count_missed(fault.kind(), "there was no suitable node"),
-                    InjectionResult::Unsupported(why) => {
+                    InjectionResult::Unsupported(reason) => {
                         // Repeating it wouldn't help.
                         test.findings
-                            .count_unsupported(fault.kind(), u64::from(times - done), &why);
+                            .count_unsupported(fault.kind(), u64::from(times - done), &reason);
                         break;
                     }
                 }
@@ -391,34 +404,34 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::steps("no-files", "prevent a node from opening more files", &[
         Step(FaultKind::Files(Targets::Leader), 6_000, 2_000, 1), Step(FaultKind::Files(Targets::Follower), 6_000, 2_000, 1),
     ]),
-    Scenario::story("kill-all-quiet", "kill -9 all nodes while there are no writes: no revision may go back", (&[("kill", custom_scenarios::KILLS)], 20), |test| {
+    Scenario::custom("kill-all-quiet", "kill -9 all nodes while there are no writes: no revision may go back", (&[("kill", custom_scenarios::KILLS)], 20), |test| {
         Box::pin(custom_scenarios::killed_while_quiet(test))
     }),
-    Scenario::story("late-member", "form a cluster while a member is unreachable: it must be able to vote later", (&[("late_member", 1), ("kill", 1)], 10), |test| {
+    Scenario::custom("late-member", "form a cluster while a member is unreachable: it must be able to vote later", (&[("late_member", 1), ("kill", 1)], 10), |test| {
         Box::pin(custom_scenarios::late_member(test))
     }).with_late_member(),
-    Scenario::story("wiped", "delete a node's data: it must exit without casting a vote", (&[("wipe", 2), ("kill", 1)], 15), |test| {
+    Scenario::custom("wiped", "delete a node's data: it must exit without casting a vote", (&[("wipe", 2), ("kill", 1)], 15), |test| {
         Box::pin(custom_scenarios::wiped(test))
     }),
-    Scenario::story("swapped", "start a node on another node's data: it must exit", (&[("swap", 2)], 15), |test| {
+    Scenario::custom("swapped", "start a node on another node's data: it must exit", (&[("swap", 2)], 15), |test| {
         Box::pin(custom_scenarios::swapped(test))
     }),
-    Scenario::story("shared-directory", "start a second process on a data directory that is in use: it must exit", (&[("shared_directory", 3)], 12), |test| {
+    Scenario::custom("shared-directory", "start a second process on a data directory that is in use: it must exit", (&[("shared_directory", 3)], 12), |test| {
         Box::pin(custom_scenarios::shared_directory(test))
     }),
-    Scenario::story("rolled-back", "replace a node's data with an older copy: other nodes must notice", (&[("roll_back", 2), ("kill", 1)], 25), |test| {
+    Scenario::custom("rolled-back", "replace a node's data with an older copy: other nodes must notice", (&[("roll_back", 2), ("kill", 1)], 25), |test| {
         Box::pin(custom_scenarios::rolled_back(test))
     }),
-    Scenario::story("torn-and-flipped", "damage a node's files: it must recover from a torn log, and detect a flipped byte", (&[("damage_torn", 1), ("damage_flipped", 2)], 12), |test| {
+    Scenario::custom("torn-and-flipped", "damage a node's files: it must recover from a torn log, and detect a flipped byte", (&[("damage_torn", 1), ("damage_flipped", 2)], 12), |test| {
         Box::pin(custom_scenarios::torn_and_flipped(test))
     }).with(&["--snapshot-after-bytes", "50000"]),
-    Scenario::story("expiry-storm", "let 100,000 leases expire together while others are renewed", (&[("expiry_storm", 1)], 37), |test| {
+    Scenario::custom("expiry-storm", "let 100,000 leases expire together while others are renewed", (&[("expiry_storm", 1)], 37), |test| {
         Box::pin(custom_scenarios::expiry_storm(test))
     }),
-    Scenario::story("snapshots", "make followers need snapshots while leaders change and receivers are killed", (&[("kill", 6)], 60), |test| {
+    Scenario::custom("snapshots", "make followers need snapshots while leaders change and receivers are killed", (&[("kill", 6)], 60), |test| {
         Box::pin(custom_scenarios::snapshots(test))
-    }).with(&["--snapshot-after-bytes", "20000", "--log-kept-records", "1500"]),
-    Scenario::story("slow-watchers", "open watches that are never read: the nodes' memory must stay limited", (&[("slow_watchers", 1)], 30), |test| {
+    }).with(&["--snapshot-after-bytes", "20000", "--log-kept-records", "1500"]).with_snapshot_installs(),
+    Scenario::custom("slow-watchers", "open watches that are never read: the nodes' memory must stay limited", (&[("slow_watchers", 1)], 30), |test| {
         Box::pin(custom_scenarios::slow_watchers(test))
     }),
 ];

@@ -1,11 +1,11 @@
-//! Controls one `roster server` process: starts, stops, kills, pauses and traces it.
+//! Injects faults into one `roster server` process: its disk, clock, output and system calls.
 
 use std::{
     fs,
-    io::{self, Read as _, Seek as _, Write as _},
-    net::SocketAddr,
+    io::{self, Read as _, Write as _},
+    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
-    process::{Child, Command, ExitStatus, Stdio},
+    process::{Child, Command, Stdio},
     sync::{
         Arc, Condvar, Mutex, PoisonError,
         atomic::{AtomicU32, Ordering},
@@ -16,23 +16,23 @@ use std::{
 
 use rustix::process::{Pid, Resource, Rlimit, Signal};
 
-use super::{disk::Disk, shell};
+use super::disk::Disk;
+use crate::{
+    harness::processes::{Node, open_log},
+    simulate::child,
+};
 
 /// The timeout after SIGTERM. Roster promises that a node exits within 10 s.
 const STOP_MAX: Duration = Duration::from_secs(15);
-/// The timeout after SIGKILL. Only a frozen disk delays the end of a killed process for longer.
+/// The timeout after SIGKILL. Only a frozen disk delays the exit of a killed process for longer.
 const KILL_MAX: Duration = Duration::from_secs(10);
 const ATTACH_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The number of bytes from the end of a log that a report shows.
-const TAIL_BYTES: u64 = 1_500;
 
 /// The options that are the same for all nodes of a cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Launch {
     pub(crate) binary: PathBuf,
-    /// The value of `--initial-cluster`.
-    pub(crate) initial_cluster: String,
     /// Additional options.
     pub(crate) flags: Vec<String>,
     /// The path of libfaketime, if faults change the wall clock.
@@ -52,21 +52,21 @@ impl OutputReader {
         changed.notify_all();
     }
 
-    /// Creates a pipe and returns its write end, which is for the node. The thread that reads the pipe ends with the
+    /// Creates a pipe and returns its write end, which is for the node. The thread that reads the pipe exits with the
     /// node.
     fn pipe(&self, mut log: fs::File) -> io::Result<io::PipeWriter> {
         let (mut output, writer) = io::pipe()?;
         let reader = self.clone();
         thread::Builder::new().name("output".to_owned()).spawn(move || {
-            let mut piece = [0; 4_096];
+            let mut chunk = [0; 4_096];
             loop {
                 let (is_stopped, changed) = &*reader.0;
                 let stopped = is_stopped.lock().unwrap_or_else(PoisonError::into_inner);
                 drop(changed.wait_while(stopped, |stopped| *stopped));
-                match output.read(&mut piece) {
+                match output.read(&mut chunk) {
                     Ok(0) | Err(_) => return,
                     // If a line can't be written, the log file lacks it, but the node must not be affected.
-                    Ok(length) => drop(log.write_all(&piece[..length])),
+                    Ok(length) => drop(log.write_all(&chunk[..length])),
                 }
             }
         })?;
@@ -74,43 +74,43 @@ impl OutputReader {
     }
 }
 
-/// A node, whether its process is running or not.
+/// A node with its disk and its active faults.
 #[derive(Debug)]
 pub(crate) struct Server {
-    pub(crate) name: String,
-    /// The client port. Only the harness itself connects to it directly.
-    pub(crate) client_address: SocketAddr,
-    /// The peer port.
-    pub(crate) peer_address: SocketAddr,
-    /// The proxy of the peer port.
-    pub(crate) advertised: SocketAddr,
+    node: Node,
     pub(crate) disk: Disk,
-    pub(crate) log: PathBuf,
     /// The number of times that the process was started.
     pub(crate) starts: Arc<AtomicU32>,
-    /// Whether the current fault may end the process.
-    pub(crate) may_end: bool,
+    /// Whether the current fault may make the process exit.
+    pub(crate) may_exit: bool,
     pub(crate) paused: bool,
-    child: Option<Child>,
     tracer: Option<Child>,
     /// Reads the output. `None` if the node writes to the log file directly.
     reader: Option<OutputReader>,
 }
 
+impl Deref for Server {
+    type Target = Node;
+
+    fn deref(&self) -> &Node {
+        &self.node
+    }
+}
+
+impl DerefMut for Server {
+    fn deref_mut(&mut self) -> &mut Node {
+        &mut self.node
+    }
+}
+
 impl Server {
-    pub(crate) fn new(name: String, addresses: [SocketAddr; 3], disk: Disk, log: PathBuf) -> Self {
-        let [client_address, peer_address, advertised] = addresses;
+    pub(crate) fn new(node: Node, disk: Disk) -> Self {
         Self {
-            name,
-            client_address,
-            peer_address,
-            advertised,
+            node,
             disk,
-            log,
             starts: Arc::default(),
-            may_end: false,
+            may_exit: false,
             paused: false,
-            child: None,
             tracer: None,
             reader: None,
         }
@@ -118,11 +118,11 @@ impl Server {
 
     /// Returns the file in which libfaketime looks up the offset of the wall clock.
     fn clock_file(&self) -> PathBuf {
-        self.log.with_extension("clock")
+        self.log_path.with_extension("clock")
     }
 
     /// Starts the process. The calling thread must live as long as the harness, because the kernel kills the process
-    /// when that thread ends.
+    /// when that thread exits.
     pub(crate) fn start(&mut self, launch: &Launch) -> io::Result<u32> {
         let data = self.disk.data();
         self.start_on(launch, &data)
@@ -130,37 +130,18 @@ impl Server {
 
     /// Starts the process on the given data directory instead of its own.
     pub(crate) fn start_on(&mut self, launch: &Launch, data: &Path) -> io::Result<u32> {
-        let log = fs::OpenOptions::new().create(true).append(true).open(&self.log)?;
+        self.node.data_dir = data.to_owned();
+        let log = open_log(&self.log_path)?;
         self.reader = launch.piped.then(OutputReader::default);
-        let (stdout, stderr): (Stdio, Stdio) = match &self.reader {
-            Some(reader) => {
-                let pipe = reader.pipe(log)?;
-                (pipe.try_clone()?.into(), pipe.into())
-            }
-            None => (log.try_clone()?.into(), log.into()),
+        let output = match &self.reader {
+            Some(reader) => reader.pipe(log)?.into(),
+            None => log.into(),
         };
-        let mut command = if shell::is_installed("setpriv") {
-            let mut command = Command::new("setpriv");
-            command.args(["--pdeathsig", "KILL"]).arg(&launch.binary);
-            command
-        } else {
-            Command::new(&launch.binary)
-        };
+        let mut command = child::command(&launch.binary, Signal::KILL);
         for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ROSTER_")) {
             command.env_remove(variable);
         }
-        command
-            .args(["server", "--name", &self.name, "--data-dir"])
-            .arg(data)
-            .args(["--client-addr", &self.client_address.to_string()])
-            .args(["--peer-addr", &self.peer_address.to_string()])
-            .args(["--peer-advertise-addr", &self.advertised.to_string()])
-            .args(["--initial-cluster", &launch.initial_cluster])
-            .args(&launch.flags)
-            .env("RUST_BACKTRACE", "1")
-            .stdin(Stdio::null())
-            .stdout(stdout)
-            .stderr(stderr);
+        command.env("RUST_BACKTRACE", "1");
         if let Some(library) = &launch.fake_clock {
             fs::write(self.clock_file(), "+0")?;
             command
@@ -171,12 +152,10 @@ impl Server {
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
-        let child = command.spawn()?;
+        self.node.spawn(command, &launch.flags, output)?;
         self.starts.fetch_add(1, Ordering::Relaxed);
-        let pid = child.id();
-        self.child = Some(child);
         self.paused = false;
-        Ok(pid)
+        Ok(self.running_pid()?.as_raw_nonzero().get().cast_unsigned())
     }
 
     /// Sets the offset of the wall clock in libfaketime's format: `+1d`, `-1d`, `+0`.
@@ -184,39 +163,10 @@ impl Server {
         fs::write(self.clock_file(), offset)
     }
 
-    /// Returns whether the process exists, even if it is paused.
-    pub(crate) fn is_running(&mut self) -> bool {
-        self.child
-            .as_mut()
-            .is_some_and(|child| matches!(child.try_wait(), Ok(None)))
-    }
-
-    /// Returns the exit status if the process has ended without [`Server::kill`] or [`Server::stop`].
-    pub(crate) fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().and_then(|child| child.try_wait().ok().flatten())
-    }
-
-    /// Waits until the process ends without being killed, and returns its exit status.
-    pub(crate) fn wait_ended(&mut self, within: Duration) -> Option<ExitStatus> {
-        let deadline = Instant::now() + within;
-        loop {
-            match self.ended() {
-                Some(status) => return Some(status),
-                None if Instant::now() > deadline || self.child.is_none() => return None,
-                None => thread::sleep(POLL_INTERVAL),
-            }
-        }
-    }
-
-    /// Sends SIGKILL without waiting for the process to end.
-    pub(crate) fn send_kill(&mut self) {
-        self.signal(Signal::KILL);
-    }
-
-    /// Sends SIGKILL and waits until the process has ended.
+    /// Sends SIGKILL and waits until the process has exited.
     pub(crate) fn kill(&mut self) {
         self.untrace();
-        self.send_kill();
+        self.signal(Signal::KILL);
         self.reap(KILL_MAX);
     }
 
@@ -229,9 +179,9 @@ impl Server {
             return true;
         }
         self.signal(Signal::TERM);
-        let in_order = self.wait_ended(STOP_MAX).is_some_and(|status| status.success());
+        let clean_exit = self.wait_for_exit(STOP_MAX).is_some_and(|status| status.success());
         self.kill();
-        in_order
+        clean_exit
     }
 
     /// Pauses the process with SIGSTOP.
@@ -285,23 +235,6 @@ impl Server {
         Ok(())
     }
 
-    /// Returns the number of open file descriptors.
-    pub(crate) fn open_files(&self) -> u64 {
-        let folder = self.pid().map(|pid| format!("/proc/{}/fd", pid.as_raw_nonzero()));
-        folder
-            .and_then(|folder| fs::read_dir(folder).ok())
-            .map_or(0, |open| open.count() as u64)
-    }
-
-    /// Returns the resident memory in kB.
-    pub(crate) fn resident_kb(&self) -> u64 {
-        let file = self.pid().map(|pid| format!("/proc/{}/status", pid.as_raw_nonzero()));
-        let text = file.and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
-        let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok())
-            .unwrap_or_default()
-    }
-
     /// Injects errors or delays into all further syncs of the process. `injection` is what follows
     /// `inject=fsync,fdatasync:` in an option of strace. Returns once strace has attached to every thread.
     ///
@@ -309,10 +242,10 @@ impl Server {
     pub(crate) fn trace_syncs(&mut self, injection: &str) -> io::Result<()> {
         self.untrace();
         let pid = self.running_pid()?.as_raw_nonzero().to_string();
-        let log = self.log.with_extension("strace");
+        let log = self.log_path.with_extension("strace");
         let tracer = Command::new("strace")
             .args(["-f", "-p", &pid, "-e", "trace=fsync,fdatasync", "-o"])
-            .arg(self.log.with_extension("syncs"))
+            .arg(self.log_path.with_extension("syncs"))
             .arg("-e")
             .arg(format!("inject=fsync,fdatasync:{injection}"))
             .stdin(Stdio::null())
@@ -325,15 +258,15 @@ impl Server {
         let deadline = Instant::now() + ATTACH_MAX;
         while !all_threads_have(&pid, &wanted) {
             if Instant::now() > deadline || tracer.try_wait()?.is_some() {
-                let said = fs::read_to_string(&log).unwrap_or_default();
+                let message = fs::read_to_string(&log).unwrap_or_default();
                 self.untrace();
-                // If the node has ended meanwhile, strace isn't to blame.
+                // If the node has exited meanwhile, strace isn't to blame.
                 if !self.is_running() {
                     return Err(self.not_running());
                 }
                 return Err(io::Error::new(
                     io::ErrorKind::Unsupported,
-                    format!("strace can't attach: {}", said.trim()),
+                    format!("strace can't attach: {}", message.trim()),
                 ));
             }
             thread::sleep(POLL_INTERVAL);
@@ -343,7 +276,7 @@ impl Server {
 
     /// Returns whether the last injection of [`Server::trace_syncs`] affected any sync.
     pub(crate) fn injection_had_effect(&self) -> bool {
-        let traced = fs::read_to_string(self.log.with_extension("syncs"));
+        let traced = fs::read_to_string(self.log_path.with_extension("syncs"));
         traced.is_ok_and(|traced| traced.contains("(INJECTED") || traced.contains("(DELAYED"))
     }
 
@@ -366,38 +299,9 @@ impl Server {
         }
     }
 
-    /// Returns the end of the log, for a report.
-    pub(crate) fn log_tail(&self) -> String {
-        let read = || -> io::Result<String> {
-            let mut file = fs::File::open(&self.log)?;
-            let length = file.metadata()?.len();
-            file.seek(io::SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))?;
-            let mut bytes = Vec::new();
-            file.read_to_end(&mut bytes)?;
-            Ok(String::from_utf8_lossy(&bytes).into_owned())
-        };
-        read().unwrap_or_else(|error| error.to_string())
-    }
-
-    /// Returns the size of the log.
-    pub(crate) fn log_bytes(&self) -> u64 {
-        fs::metadata(&self.log).map_or(0, |found| found.len())
-    }
-
-    /// Returns the log without its first `bytes` bytes.
-    pub(crate) fn log_since(&self, bytes: u64) -> String {
-        let all = fs::read(&self.log).unwrap_or_default();
-        let start = usize::try_from(bytes).map_or(all.len(), |start| start.min(all.len()));
-        String::from_utf8_lossy(&all[start..]).into_owned()
-    }
-
-    fn pid(&self) -> Option<Pid> {
-        Pid::from_raw(self.child.as_ref()?.id().cast_signed())
-    }
-
     /// Returns the process id, or an error if no fault can be injected because the node isn't running.
     fn running_pid(&self) -> io::Result<Pid> {
-        self.pid().ok_or_else(|| self.not_running())
+        self.try_pid().ok_or_else(|| self.not_running())
     }
 
     fn not_running(&self) -> io::Error {
@@ -407,28 +311,19 @@ impl Server {
         ))
     }
 
-    fn signal(&mut self, signal: Signal) {
-        if self.is_running()
-            && let Some(pid) = self.pid()
-        {
-            // The process may have ended since the check; then there is nothing to do.
-            let _gone = rustix::process::kill_process(pid, signal);
-        }
-    }
-
-    fn reap(&mut self, within: Duration) {
-        // A killed process whose disk is frozen ends only after the disk is thawed.
-        if self.child.is_some() && self.wait_ended(within).is_none() {
+    fn reap(&mut self, timeout: Duration) {
+        // A killed process whose disk is frozen exits only after the disk is thawed.
+        if self.is_running() && self.wait_for_exit(timeout).is_none() {
             let _thawed = self.disk.thaw();
-            self.wait_ended(KILL_MAX);
+            self.wait_for_exit(KILL_MAX);
         }
         self.forget_process();
         self.paused = false;
     }
 
-    /// Forgets a process that has ended, and removes the shared memory that libfaketime leaves behind after a kill.
+    /// Forgets a process that has exited, and removes the shared memory that libfaketime leaves behind after a kill.
     fn forget_process(&mut self) {
-        let Some(child) = self.child.take() else { return };
+        let Some(child) = self.take_child() else { return };
         for what in ["faketime_shm_", "sem.faketime_sem_"] {
             // The files exist only if libfaketime was loaded.
             let _gone = fs::remove_file(format!("/dev/shm/{what}{}", child.id()));

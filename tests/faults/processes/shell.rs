@@ -2,7 +2,8 @@
 
 use std::{
     ffi::OsStr,
-    io,
+    fs::File,
+    io::{self, Read as _, Seek as _},
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -16,11 +17,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// Returns an error if the program can't be started, fails, or runs for longer than a minute.
 pub(crate) fn run<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> io::Result<String> {
+    // Pipes would block a program that prints more than they can buffer.
+    let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
+        .stdout(stdout.try_clone()?)
+        .stderr(stderr.try_clone()?)
         .spawn()
         .map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
     let deadline = Instant::now() + TIMEOUT;
@@ -32,20 +35,25 @@ pub(crate) fn run<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> io::Result
         }
         thread::sleep(POLL_INTERVAL);
     }
-    let output = child.wait_with_output()?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    if child.wait()?.success() {
+        return read_output(stdout);
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let given: Vec<_> = arguments
+    let arguments: Vec<_> = arguments
         .iter()
         .map(|argument| argument.as_ref().to_string_lossy())
         .collect();
     Err(io::Error::other(format!(
         "{program} {}: {}",
-        given.join(" "),
-        said.trim()
+        arguments.join(" "),
+        read_output(stderr)?.trim()
     )))
+}
+
+fn read_output(mut file: File) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    file.read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Returns whether a program is installed.
@@ -57,4 +65,9 @@ pub(super) fn is_installed(program: &str) -> bool {
     std::env::split_paths(&path)
         .chain(more)
         .any(|folder| folder.join(program).is_file())
+}
+
+#[test]
+fn large_output_does_not_block_the_program() {
+    assert_eq!(run("head", &["-c", "1000000", "/dev/zero"]).unwrap().len(), 1_000_000);
 }

@@ -7,7 +7,7 @@ use std::{
 
 use roster::node::Clock;
 
-use super::overlapping::Overlapping;
+use crate::overlapping::Overlapping;
 
 /// The wall clock at the beginning of every simulation, in milliseconds of Unix time.
 const WALL_BEGINS_MS: i64 = 1_700_000_000_000;

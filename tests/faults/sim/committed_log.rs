@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::member::Machine;
 use crate::{
-    history::{Entry, Event, NodeHash, NodeLog, Payload, Sample},
+    history::{Entry, Event, NodeHash, NodeLog, Payload, Sample, hex},
     recorder::Recorder,
 };
 
@@ -94,15 +94,4 @@ fn content_hash(state: &State) -> Vec<u8> {
 pub(super) fn has_command(record: &[u8]) -> bool {
     let payload = LogRecord::decode(record).map(|record| record.payload);
     matches!(payload, Ok(Some(LogPayload::Entry(entry))) if !entry.commands.is_empty())
-}
-
-/// Encodes bytes as hex.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write as _;
-    bytes
-        .iter()
-        .fold(String::with_capacity(2 * bytes.len()), |mut text, byte| {
-            write!(text, "{byte:02x}").expect("writing to a string can't fail");
-            text
-        })
 }

@@ -34,7 +34,7 @@ use roster::{
 use tokio::{sync::Notify, time::Instant};
 
 use self::image::{Change, Image, marker_key};
-use super::overlapping::Overlapping;
+use crate::overlapping::Overlapping;
 
 /// The maximum number of writes without a sync that wait before they are written.
 const UNSYNCED_WRITES_MAX: usize = 64;
@@ -301,7 +301,7 @@ impl Disk {
         }
     }
 
-    /// Waits until writes are due. Returns how many the next sync covers, or `None` when the process has ended.
+    /// Waits until writes are due. Returns how many the next sync covers, or `None` when the process has exited.
     async fn wait_due(&self, life: u64) -> Option<usize> {
         let mut since: Option<Instant> = None;
         loop {
@@ -394,7 +394,7 @@ pub(super) struct SimulatedLog(Disk);
 impl SimulatedLog {
     /// Applies a change to the view and queues it, unless the disk has failed.
     fn apply_and_queue(&self, change: Change, done: Option<Done>) -> Result<(), StorageError> {
-        let refused = {
+        let error = {
             let mut inner = self.0.lock();
             match inner.stopped.clone() {
                 Some(error) => Some(StorageError::Stopped(Arc::new(error))),
@@ -408,7 +408,7 @@ impl SimulatedLog {
                 }
             }
         };
-        let error = refused.unwrap_or(StorageError::Closed);
+        let error = error.unwrap_or(StorageError::Closed);
         if let Some(done) = done {
             done(Err(error.clone()));
         }

@@ -2,19 +2,14 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
 use rand::{
     Rng as _,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 use roster::raft::DiskSpace;
 
-use super::{
-    disk::Crash,
-    network::{DelayId, Delays},
-    world::World,
-};
-use crate::{flow::Flow, links::HalfConnection, stragglers::Stragglers};
+use super::{disk::Crash, network::DelayId, world::World};
+use crate::{flow::Flow, links::FlowOverride, stragglers::Stragglers};
 
 /// An injected fault: the nodes that it hit, how to undo it, and details for the history.
 pub(super) type InjectedFault = (Vec<usize>, Undo, String);
@@ -47,11 +42,10 @@ pub(super) enum FaultKind {
     ClockJump,
     WallClockJump,
     RepeatedMessages,
-    Snapshot,
 }
 
 impl FaultKind {
-    pub(super) const ALL: [Self; 26] = [
+    pub(super) const ALL: [Self; 25] = [
         Self::Kill,
         Self::KillSeveral,
         Self::PowerCut,
@@ -77,7 +71,6 @@ impl FaultKind {
         Self::ClockJump,
         Self::WallClockJump,
         Self::RepeatedMessages,
-        Self::Snapshot,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -104,16 +97,12 @@ impl FaultKind {
             Self::ClockJump => "clock_leap",
             Self::WallClockJump => "wall_leap",
             Self::RepeatedMessages => "messages_twice",
-            Self::Snapshot => "snapshot",
         }
     }
 
     /// Returns whether the fault ends immediately.
     pub(super) fn is_instant(self) -> bool {
-        matches!(
-            self,
-            Self::BrokenStreams | Self::ClockJump | Self::WallClockJump | Self::Snapshot
-        )
+        matches!(self, Self::BrokenStreams | Self::ClockJump | Self::WallClockJump)
     }
 
     /// Returns whether the fault delays single streams.
@@ -197,19 +186,15 @@ impl FaultKind {
                 })
             }
             Self::RepeatedMessages => {
-                let of_a_million = world.rng.random_range(1_000..50_000);
-                let number = world.repeats.begin_repeating(of_a_million);
+                let per_million = world.rng.random_range(1_000..50_000);
+                let number = world.repeats.begin_repeating(per_million);
                 let all = (0..world.machines.len()).collect();
                 (
                     all,
                     Undo::EndRepeats(number),
-                    format!("{of_a_million} of a million messages"),
+                    format!("{per_million} of a million messages"),
                 )
             }
-            Self::Snapshot => on_running_node(world, |world, at| {
-                trigger_snapshot(world, at);
-                Undo::Nothing
-            })?,
         })
     }
 }
@@ -221,7 +206,7 @@ pub(super) enum Undo {
     UncutLinks(Vec<(String, String)>),
     Release(Vec<(String, String)>),
     EndDelays(Vec<DelayId>),
-    ReleaseStreams(Delays, Vec<HalfConnection<String>>),
+    ReleaseStreams(Vec<FlowOverride<String>>),
     /// The time at which the fault began, and the fault.
     Stragglers(Duration, Stragglers<String>),
     EndSlowDisk(usize, u64),
@@ -235,8 +220,8 @@ pub(super) enum Undo {
 impl Undo {
     /// Takes the steps that are due, if the fault has several.
     pub(super) fn advance(&mut self, now: Duration) {
-        if let Self::Stragglers(began, stragglers) = self {
-            stragglers.advance(now.saturating_sub(*began));
+        if let Self::Stragglers(started_at, stragglers) = self {
+            stragglers.advance(now.saturating_sub(*started_at));
         }
     }
 
@@ -245,9 +230,9 @@ impl Undo {
         match self {
             // Dropping `Stragglers` ends that fault.
             Self::Nothing | Self::Stragglers(..) => {}
-            Self::ReleaseStreams(delays, halves) => halves.iter().for_each(|half| delays.set_own_flow(half, None)),
+            Self::ReleaseStreams(overrides) => drop(overrides),
             Self::Start(nodes) => nodes.into_iter().for_each(|at| world.start(at)),
-            Self::UncutLinks(ways) => ways
+            Self::UncutLinks(links) => links
                 .iter()
                 .for_each(|(from, to)| world.link_faults.uncut(&world.sim, from, to)),
             Self::Release(pairs) => pairs
@@ -281,10 +266,11 @@ pub(super) fn crash(world: &mut World, nodes: Vec<usize>, how: Crash) -> Undo {
     Undo::Start(nodes)
 }
 
-pub(super) fn cut(world: &mut World, ways: Vec<(String, String)>) -> Undo {
-    ways.iter()
+pub(super) fn cut(world: &mut World, links: Vec<(String, String)>) -> Undo {
+    links
+        .iter()
         .for_each(|(from, to)| world.link_faults.cut(&world.sim, from, to));
-    Undo::UncutLinks(ways)
+    Undo::UncutLinks(links)
 }
 
 pub(super) fn hold(world: &mut World, pairs: Vec<(String, String)>) -> Undo {
@@ -296,24 +282,17 @@ pub(super) fn freeze(world: &World, at: usize) -> Undo {
     Undo::Thaw(at, world.machines[at].disk.freeze())
 }
 
-pub(super) fn trigger_snapshot(world: &World, at: usize) {
-    if let Some(running) = world.machines[at].running() {
-        // A node whose queue is full, or that is shutting down, takes no snapshot.
-        let _begun = running.node.raft().trigger_snapshot().now_or_never();
-    }
-}
-
-fn on_random_node(world: &mut World, strike: impl FnOnce(&mut World, usize) -> (Undo, String)) -> InjectedFault {
+fn on_random_node(world: &mut World, inject: impl FnOnce(&mut World, usize) -> (Undo, String)) -> InjectedFault {
     let at = world.random_node();
-    let (undo, details) = strike(world, at);
+    let (undo, details) = inject(world, at);
     (vec![at], undo, details)
 }
 
 /// Injects a fault into a running node. Returns `None` if the chosen node is down.
-fn on_running_node(world: &mut World, strike: impl FnOnce(&World, usize) -> Undo) -> Option<InjectedFault> {
+fn on_running_node(world: &mut World, inject: impl FnOnce(&World, usize) -> Undo) -> Option<InjectedFault> {
     let at = world.random_node();
     world.machines[at].running()?;
-    let undo = strike(world, at);
+    let undo = inject(world, at);
     Some((vec![at], undo, String::new()))
 }
 
@@ -332,8 +311,8 @@ fn crash_some(world: &mut World, count: usize, how: Crash) -> Option<InjectedFau
 /// Isolates some nodes from the others.
 fn isolate(world: &mut World, side: Vec<usize>) -> InjectedFault {
     let others: Vec<usize> = (0..world.machines.len()).filter(|at| !side.contains(at)).collect();
-    let ways = links_between(world, &side, &others);
-    (side, cut(world, ways), "in both directions".to_owned())
+    let links = links_between(world, &side, &others);
+    (side, cut(world, links), "in both directions".to_owned())
 }
 
 /// Splits all nodes except one into two groups that can't reach each other.
@@ -341,9 +320,9 @@ fn bridge(world: &mut World) -> InjectedFault {
     let bridge = world.random_node();
     let rest: Vec<usize> = (0..world.machines.len()).filter(|at| *at != bridge).collect();
     let (left, right) = rest.split_at(rest.len() / 2);
-    let ways = links_between(world, left, right);
+    let links = links_between(world, left, right);
     let details = format!("connected through {}", world.name(bridge));
-    (rest, cut(world, ways), details)
+    (rest, cut(world, links), details)
 }
 
 /// Lets each node reach only its neighbours. With three nodes, two of them can't reach each other.
@@ -361,8 +340,8 @@ fn ring(world: &mut World) -> InjectedFault {
     };
     let pairs = (0..nodes).flat_map(|a| (0..nodes).map(move |b| (a, b)));
     let pairs: Vec<(usize, usize)> = pairs.filter(|(a, b)| apart(*a, *b)).collect();
-    let ways = pairs.into_iter().map(|(a, b)| (world.name(a), world.name(b))).collect();
-    ((0..nodes).collect(), cut(world, ways), String::new())
+    let links = pairs.into_iter().map(|(a, b)| (world.name(a), world.name(b))).collect();
+    ((0..nodes).collect(), cut(world, links), String::new())
 }
 
 fn one_way(world: &mut World) -> InjectedFault {
@@ -373,13 +352,13 @@ fn one_way(world: &mut World) -> InjectedFault {
         .filter(|other| *other != at)
         .collect();
     let out: bool = world.rng.random();
-    let way = |other: usize| {
+    let link = |other: usize| {
         let (from, to) = if out { (at, other) } else { (other, at) };
         (world.name(from), world.name(to))
     };
-    let ways = others.into_iter().map(way).collect();
+    let links = others.into_iter().map(link).collect();
     let details = if out { "outgoing messages" } else { "incoming messages" };
-    (vec![at], cut(world, ways), details.to_owned())
+    (vec![at], cut(world, links), details.to_owned())
 }
 
 fn hold_some(world: &mut World) -> InjectedFault {
@@ -407,24 +386,25 @@ fn delay_streams(world: &mut World, mut hosts: Vec<String>) -> Option<InjectedFa
     let name = world.name(at);
     hosts.retain(|host| *host != name);
     let other = hosts.choose(&mut world.rng)?.clone();
-    let way = if world.rng.random() {
+    let link = if world.rng.random() {
         (name, other)
     } else {
         (other, name)
     };
-    let mut halves = delays.half_connections(|from, to| (from, to) == (&way.0, &way.1));
+    let mut halves = delays.half_connections(|from, to| (from, to) == (&link.0, &link.1));
     let answers = world.rng.random();
     halves.retain(|half| half.answers == answers);
     halves.shuffle(&mut world.rng);
     if world.rng.random() {
         halves.truncate(world.rng.random_range(0..halves.len().max(1)) + 1);
     }
-    halves
+    let overrides = halves
         .iter()
-        .for_each(|half| delays.set_own_flow(half, Some(Flow::held_in_pieces())));
+        .map(|half| delays.override_flow(half.clone(), Flow::held_in_pieces()))
+        .collect();
     let what = if answers { "responses" } else { "requests" };
-    let details = format!("{what} of {} streams from {} to {}", halves.len(), way.0, way.1);
-    (!halves.is_empty()).then(|| (vec![at], Undo::ReleaseStreams(delays, halves), details))
+    let details = format!("{what} of {} streams from {} to {}", halves.len(), link.0, link.1);
+    (!halves.is_empty()).then(|| (vec![at], Undo::ReleaseStreams(overrides), details))
 }
 
 fn stragglers(world: &mut World) -> Option<InjectedFault> {
@@ -455,11 +435,11 @@ fn cut_client(world: &mut World) -> InjectedFault {
     let at = world.random_node();
     let name = world.name(at);
     let client = world.clients.choose(&mut world.rng).cloned().unwrap_or_default();
-    let mut ways = vec![(name.clone(), client.clone())];
+    let mut links = vec![(name.clone(), client.clone())];
     if world.rng.random() {
-        ways.push((client.clone(), name));
+        links.push((client.clone(), name));
     }
-    (vec![at], cut(world, ways), client)
+    (vec![at], cut(world, links), client)
 }
 
 fn slow_disk(world: &mut World) -> InjectedFault {

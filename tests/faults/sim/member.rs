@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture};
+use futures_util::StreamExt as _;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto::Builder,
@@ -16,13 +16,12 @@ use hyper_util::{
 };
 use roster::{
     model::{ClusterId, Member, NodeId},
-    node::{Clock, FORMAT_DELAY, Node, NodeParts, bootstrap},
-    peer::{self, BootstrapHandler, PeerHandlers, PeerService, Peers, PeersConfig},
-    raft::{DiskSpace, InitializeError, Raft, RaftOptions},
+    node::{FORMAT_DELAY, Node, bootstrap},
+    peer::{self, PeerHandlers},
+    raft::{DiskSpace, InitializeError, Raft},
     service::{self, Api},
     storage::{DataDir, Identity, SnapshotStore},
-    watch::{Hub, HubLimits},
-    wire::internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse},
+    wire::internal::HelloResponse,
 };
 use tokio::runtime::Handle;
 
@@ -30,11 +29,14 @@ use super::{
     clock::SkewedClock,
     disk::Disk,
     network::{self, Streams},
-    overlapping::Overlapping,
     peer_wrapper::{FirstViolation, MessageRepeats, PeerWrapper},
     trace::Trace,
 };
-use crate::recorder::Recorder;
+use crate::{
+    harness::in_process::{RaftNode, Settings, peer_service},
+    overlapping::Overlapping,
+    recorder::Recorder,
+};
 
 /// The port for other nodes.
 pub(super) const PEER_PORT: u16 = 7401;
@@ -57,10 +59,10 @@ pub(super) struct Inner {
     pub(super) clock: SkewedClock,
     pub(super) streams: Streams,
     pub(super) trace: Trace,
-    pub(super) counts: MessageRepeats,
-    pub(super) alarms: FirstViolation,
+    pub(super) repeats: MessageRepeats,
+    pub(super) violation: FirstViolation,
     pub(super) recorder: Recorder,
-    pub(super) kept_behind_snapshot: u64,
+    pub(super) settings: Settings,
     pub(super) seed: u64,
     /// The limits on the disk space that are currently in effect.
     space: Mutex<Overlapping<DiskSpace>>,
@@ -81,15 +83,15 @@ pub(super) struct MachineParts {
     pub(super) name: String,
     pub(super) node_id: NodeId,
     pub(super) cluster_id: ClusterId,
-    pub(super) founders: Vec<Member>,
+    pub(super) initial_members: Vec<Member>,
     pub(super) folder: DataDir,
     pub(super) clock: SkewedClock,
     pub(super) streams: Streams,
     pub(super) trace: Trace,
-    pub(super) counts: MessageRepeats,
-    pub(super) alarms: FirstViolation,
+    pub(super) repeats: MessageRepeats,
+    pub(super) violation: FirstViolation,
     pub(super) recorder: Recorder,
-    pub(super) kept_behind_snapshot: u64,
+    pub(super) settings: Settings,
     pub(super) seed: u64,
 }
 
@@ -108,15 +110,15 @@ impl Machine {
             name: parts.name,
             node_id: parts.node_id,
             cluster_id: parts.cluster_id,
-            initial_members: parts.founders,
+            initial_members: parts.initial_members,
             folder: parts.folder,
             clock: parts.clock,
             streams: parts.streams,
             trace: parts.trace,
-            counts: parts.counts,
-            alarms: parts.alarms,
+            repeats: parts.repeats,
+            violation: parts.violation,
             recorder: parts.recorder,
-            kept_behind_snapshot: parts.kept_behind_snapshot,
+            settings: parts.settings,
             seed: parts.seed,
             space: Mutex::default(),
             running: Mutex::default(),
@@ -192,33 +194,23 @@ impl Machine {
     }
 
     async fn start(&self, life: u64) -> Result<Raft, String> {
-        let service = PeerService::new(Arc::new(BootstrapStub(self.name.clone())));
+        let hello = HelloResponse {
+            name: self.name.clone(),
+            ..HelloResponse::default()
+        };
+        let service = peer_service(hello, Arc::default());
         let connections = network::listen(PEER_PORT).await.map_err(text)?;
         tokio::spawn({
             let service = service.clone();
             async move { peer::serve_connections(connections, service, std::future::pending()).await }
         });
-        let (raft, hub, peers) = self.start_raft().await?;
-        let timings = RaftOptions::new(self.identity(), Handle::current()).timings;
-        let clock: Arc<dyn Clock> = Arc::new(self.clock.clone());
-        let node = Node::start(NodeParts {
-            cluster_id: self.cluster_id,
-            node_id: self.node_id,
-            name: self.identity().name,
-            raft: raft.clone(),
-            hub,
-            peers: peers.clone(),
-            clock,
-            quorum_timeout: timings.election_max,
-            format_delay: FORMAT_DELAY,
-        });
-        let courier = PeerWrapper::new(self, raft.clone(), life);
+        let raft_node = self.start_raft().await?;
+        let node = raft_node.start_node(Arc::new(self.clock.clone()), FORMAT_DELAY);
         service.set_handlers(PeerHandlers {
-            cluster_id: self.cluster_id,
-            node_id: self.node_id,
-            consensus: Arc::new(courier),
-            forwards: Arc::new(service::Forwards::new(node.clone())),
+            consensus: Arc::new(PeerWrapper::new(self, raft_node.raft.clone(), life)),
+            ..raft_node.peer_handlers(Arc::new(service::Forwards::new(node.clone())))
         });
+        let RaftNode { raft, peers, .. } = raft_node;
         tokio::spawn(serve_clients(node.clone()));
         if self.disk.has_log() {
             let (name, raft) = (self.identity().name, raft.clone());
@@ -243,7 +235,7 @@ impl Machine {
         Ok(raft)
     }
 
-    async fn start_raft(&self) -> Result<(Raft, Arc<Hub>, Arc<Peers>), String> {
+    async fn start_raft(&self) -> Result<RaftNode, String> {
         let log = self.disk.open();
         let snapshots = SnapshotStore::open(&self.folder).map_err(text)?;
         let covered = snapshots.latest().map(|latest| latest.index);
@@ -253,23 +245,10 @@ impl Machine {
                 "the log was purged through {purged:?}, but the snapshot covers only {covered:?}"
             ));
         }
-        // Keep a short history, so that some resumed watches find it compacted.
-        let history_changes = usize::try_from(self.kept_behind_snapshot).unwrap_or(usize::MAX);
-        let hub = Hub::new(HubLimits {
-            history_changes,
-            ..HubLimits::default()
-        });
-        let peers = Peers::new(PeersConfig {
-            name: self.identity().name,
-            runtime: Handle::current(),
-            connector: self.streams.connector(&self.name),
-        });
-        let options = RaftOptions {
-            kept_behind_snapshot: self.kept_behind_snapshot,
-            ..RaftOptions::new(self.identity(), Handle::current())
-        };
-        let raft = Raft::start(options, log, snapshots, hub.clone(), peers.clone()).await;
-        Ok((raft.map_err(text)?, hub, peers))
+        let (connector, runtime) = (self.streams.connector(&self.name), Handle::current());
+        RaftNode::start(self.identity(), self.settings, log, snapshots, connector, runtime)
+            .await
+            .map_err(text)
     }
 
     fn identity(&self) -> Identity {
@@ -312,20 +291,4 @@ async fn serve_clients(node: Node) -> io::Result<()> {
         });
     }
     Ok(())
-}
-
-/// Answers bootstrap requests. A simulated cluster has its identity from the beginning, so nothing is left to agree on.
-struct BootstrapStub(String);
-
-impl BootstrapHandler for BootstrapStub {
-    fn hello(&self, _request: HelloRequest) -> HelloResponse {
-        HelloResponse {
-            name: self.0.clone(),
-            ..HelloResponse::default()
-        }
-    }
-
-    fn bootstrap(&self, _request: BootstrapRequest) -> BoxFuture<'static, Result<BootstrapResponse, tonic::Status>> {
-        async { Err(tonic::Status::failed_precondition("bootstrapped")) }.boxed()
-    }
 }

@@ -33,7 +33,6 @@ mod invariants;
 mod member;
 mod nemesis;
 mod network;
-mod overlapping;
 mod peer_wrapper;
 mod trace;
 mod world;
@@ -56,9 +55,9 @@ use self::{
     world::World,
 };
 use crate::{
-    history::{Answer, Event, History, NodeHash, Run},
+    history::{Answer, Event, History, NodeHash, Run, hex},
     recorder::Recorder,
-    simulate::Report,
+    simulate::{Report, Seed},
     traffic::{self, Kind, Target},
 };
 
@@ -133,7 +132,7 @@ pub(crate) struct Outcome {
 impl Outcome {
     /// Summarizes the run. The results of the checkers are added later.
     pub(crate) fn report(&self, plan: &Plan) -> Report {
-        let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let mut report = Report {
             seed: plan.seed,
             nodes: plan.nodes,
@@ -149,27 +148,27 @@ impl Outcome {
             ..Report::default()
         };
         // Include the kinds that didn't occur, so that a campaign notices if no seed has them.
-        for kind in FaultKind::ALL.iter().map(|harm| harm.name()).chain([LATE_MEMBER]) {
+        for kind in FaultKind::ALL.iter().map(|kind| kind.name()).chain([LATE_MEMBER]) {
             report.faults.entry(kind.to_owned()).or_default();
         }
         for fault in &self.history.faults {
             *report.faults.entry(fault.kind.clone()).or_default() += 1;
         }
         for call in &self.history.calls {
-            let became = match call.answer {
+            let outcome = match call.answer {
                 Answer::Done { .. } => "done",
                 Answer::Rejected { .. } => "rejected",
                 Answer::Failed { .. } => "failed",
                 Answer::Unknown { .. } => "unknown",
             };
-            *report.calls.entry(became.to_owned()).or_default() += 1;
+            *report.calls.entry(outcome.to_owned()).or_default() += 1;
         }
         report
             .calls
             .insert("watches".to_owned(), self.history.watches.len() as u64);
         if let Some(problem) = &self.problem {
-            let (checker, story) = problem.split_once(": ").unwrap_or(("problem", problem));
-            report.violations.push((checker.to_owned(), story.to_owned()));
+            let (checker, description) = problem.split_once(": ").unwrap_or(("problem", problem));
+            report.violations.push((checker.to_owned(), description.to_owned()));
         }
         report
     }
@@ -186,10 +185,14 @@ pub(crate) fn simulate(plan: &Plan) -> Result<Outcome, String> {
     };
     let recorder = Recorder::with_clock(
         Run {
-            harness: "simulation".to_owned(),
+            harness: Run::SIMULATION.to_owned(),
             seed: plan.seed,
             nodes: u32::try_from(plan.nodes).unwrap_or(0),
-            replay: format!("scripts/simulate --seed {} --nodes {}", plan.seed, plan.nodes),
+            replay: Seed {
+                number: plan.seed,
+                nodes: plan.nodes,
+            }
+            .replay(),
         },
         || u64::try_from(turmoil::sim_elapsed()?.as_nanos()).ok(),
     );
@@ -269,12 +272,12 @@ fn run(
     run_for_with_faults(world, nemesis, long)?;
 
     nemesis.heal(world);
-    let harmed = if world.chance(1, 2) {
+    let faulty = if world.chance(1, 2) {
         nemesis.fault_minority(world)
     } else {
         Vec::new()
     };
-    *recovered = Some(wait_for_commit(world, nemesis, &harmed)?);
+    *recovered = Some(wait_for_commit(world, nemesis, &faulty)?);
     nemesis.heal(world);
     let calm = if world.chance(1, 3) {
         CALM_DURATION
@@ -305,8 +308,8 @@ fn form_without_a_member(world: &mut World, nemesis: &mut Nemesis) -> Result<(),
 }
 
 /// Runs the simulation for a while.
-fn run_for(world: &mut World, span: Duration) -> Result<(), String> {
-    let until = world.now() + span;
+fn run_for(world: &mut World, duration: Duration) -> Result<(), String> {
+    let until = world.now() + duration;
     while world.now() < until {
         world.step()?;
     }
@@ -314,8 +317,8 @@ fn run_for(world: &mut World, span: Duration) -> Result<(), String> {
 }
 
 /// Runs the simulation for a while with faults. A node that had exited may restart meanwhile and restore a majority.
-fn run_for_with_faults(world: &mut World, nemesis: &mut Nemesis, span: Duration) -> Result<(), String> {
-    let until = world.now() + span;
+fn run_for_with_faults(world: &mut World, nemesis: &mut Nemesis, duration: Duration) -> Result<(), String> {
+    let until = world.now() + duration;
     while world.now() < until {
         nemesis.note_restored_majority(world);
         world.step()?;
@@ -377,19 +380,19 @@ fn options(plan: &Plan) -> traffic::Options {
 
 /// Waits until a node of the healthy majority has applied a client's command that no log contained before. Returns how
 /// long that took.
-fn wait_for_commit(world: &mut World, nemesis: &mut Nemesis, harmed: &[usize]) -> Result<Duration, String> {
-    let (began, before) = (world.now(), world.last_index());
+fn wait_for_commit(world: &mut World, nemesis: &mut Nemesis, faulty: &[usize]) -> Result<Duration, String> {
+    let (started_at, before) = (world.now(), world.last_index());
     loop {
         nemesis.note_restored_majority(world);
         world.step()?;
-        let took = world.now() - began;
-        if world.has_applied_a_command(before, harmed) {
-            return Ok(took);
+        let elapsed = world.now() - started_at;
+        if world.has_applied_a_command(before, faulty) {
+            return Ok(elapsed);
         }
-        if took > COMMIT_TIMEOUT {
-            let harmed: Vec<String> = harmed.iter().map(|at| world.name(*at)).collect();
+        if elapsed > COMMIT_TIMEOUT {
+            let faulty: Vec<String> = faulty.iter().map(|at| world.name(*at)).collect();
             return Err(format!(
-                "A3: a healthy majority (all nodes except {harmed:?}) applied no command after index {before} within \
+                "A3: a healthy majority (all nodes except {faulty:?}) applied no command after index {before} within \
                  {COMMIT_TIMEOUT:?}: {}",
                 world.status()
             ));
@@ -431,7 +434,7 @@ fn final_reads(plan: &Plan, world: &mut World, recorder: &Recorder) -> Result<()
                 node: node.clone(),
                 applied_index: u64::try_from(answer.applied_index)?,
                 revision: answer.header.map_or(0, |header| header.revision),
-                hash: committed_log::hex(&answer.hash),
+                hash: hex(&answer.hash),
             }));
         }
         Ok(())

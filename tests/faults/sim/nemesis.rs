@@ -9,7 +9,7 @@ use rand::{Rng as _, seq::IndexedRandom as _};
 
 use super::{
     disk::Crash,
-    fault_kind::{FaultKind, Undo, crash, cut, freeze, hold, kind_of, links_between, trigger_snapshot},
+    fault_kind::{FaultKind, Undo, crash, cut, freeze, hold, kind_of, links_between},
     world::World,
 };
 use crate::{
@@ -39,9 +39,6 @@ pub(super) struct Nemesis {
     duration_max_ms: u64,
     active: Vec<Active>,
     next: Duration,
-    /// The interval at which some node takes a snapshot, so that logs are purged and followers need a snapshot.
-    snapshot_every: Duration,
-    next_snapshot: Duration,
     recorder: Recorder,
 }
 
@@ -49,34 +46,32 @@ impl Nemesis {
     /// Chooses the kinds of faults and their frequency at random.
     pub(super) fn new(world: &mut World, recorder: Recorder) -> Self {
         let count = world.rng.random_range(4..=FaultKind::ALL.len());
-        let mut harms: Vec<FaultKind> = FaultKind::ALL.choose_multiple(&mut world.rng, count).copied().collect();
-        harms.sort_unstable();
+        let mut kinds: Vec<FaultKind> = FaultKind::ALL.choose_multiple(&mut world.rng, count).copied().collect();
+        kinds.sort_unstable();
         // Streams that can be delayed one by one make the simulation slower.
         if world.chance(1, 2) {
             world.streams.make_delayable();
         } else {
-            harms.retain(|harm| !harm.delays_streams());
+            kinds.retain(|kind| !kind.delays_streams());
         }
         Self {
-            fault_kinds: harms,
+            fault_kinds: kinds,
             pause_ms: *[150, 400, 900, 2_000].choose(&mut world.rng).expect("never empty"),
             duration_max_ms: *[300, 1_000, 2_500, 5_000].choose(&mut world.rng).expect("never empty"),
             active: Vec::new(),
             next: Duration::from_millis(1_200),
-            snapshot_every: Duration::from_millis(world.rng.random_range(100..1_500)),
-            next_snapshot: Duration::from_millis(1_500),
             recorder,
         }
     }
 
     /// Delays old messages or single streams between nodes, without any other fault. Returns the duration of the delay.
     pub(super) fn delay_messages(&mut self, world: &mut World) -> Duration {
-        let harm = if world.chance(1, 2) {
+        let kind = if world.chance(1, 2) {
             FaultKind::Stragglers
         } else {
             FaultKind::DelayStreams
         };
-        self.begin(world, harm, stragglers::DURATION);
+        self.begin(world, kind, stragglers::DURATION);
         stragglers::DURATION
     }
 
@@ -96,21 +91,16 @@ impl Nemesis {
         self.note_restored_majority(world);
     }
 
-    /// Does the same as [`Nemesis::attend`], and injects new faults.
+    /// Does the same as [`Nemesis::update`], and injects new faults.
     pub(super) fn update_and_inject(&mut self, world: &mut World) {
         self.update(world);
         let now = world.now();
-        if now >= self.next_snapshot {
-            let at = world.rng.random_range(0..world.machines.len());
-            trigger_snapshot(world, at);
-            self.next_snapshot = now + self.snapshot_every;
-        }
         if now >= self.next {
             if self.active.len() < AT_ONCE_MAX
-                && let Some(harm) = self.fault_kinds.choose(&mut world.rng).copied()
+                && let Some(kind) = self.fault_kinds.choose(&mut world.rng).copied()
             {
-                let lasts = Duration::from_millis(world.rng.random_range(50..=self.duration_max_ms));
-                self.begin(world, harm, lasts);
+                let duration = Duration::from_millis(world.rng.random_range(50..=self.duration_max_ms));
+                self.begin(world, kind, duration);
             }
             // Sometimes the next fault follows immediately.
             let pause = if world.rng.random_ratio(1, 4) {
@@ -171,24 +161,24 @@ impl Nemesis {
     /// Injects faults into a minority, until the next [`Nemesis::heal`]. Returns its nodes.
     pub(super) fn fault_minority(&mut self, world: &mut World) -> Vec<usize> {
         let count = world.machines.len() - world.majority();
-        let harmed = world.random_nodes(count);
-        for &at in &harmed {
+        let faulty = world.random_nodes(count);
+        for &at in &faulty {
             let leader = world.leader();
             let name = world.name(at);
             let others: Vec<String> = (0..world.machines.len())
                 .filter(|o| *o != at)
                 .map(|o| world.name(o))
                 .collect();
-            let deaf: Vec<_> = others.iter().map(|other| (other.clone(), name.clone())).collect();
-            let dumb: Vec<_> = others.iter().map(|other| (name.clone(), other.clone())).collect();
+            let inbound: Vec<_> = others.iter().map(|other| (other.clone(), name.clone())).collect();
+            let outbound: Vec<_> = others.iter().map(|other| (name.clone(), other.clone())).collect();
             let (kind, undo) = match world.rng.random_range(0..7) {
                 0 => ("kill", crash(world, vec![at], Crash::Process)),
                 1 => ("power_cut", crash(world, vec![at], Crash::Power)),
-                2 => ("one_way", cut(world, deaf)),
-                3 => ("one_way", cut(world, dumb)),
-                4 => ("partition", cut(world, deaf.into_iter().chain(dumb).collect())),
+                2 => ("one_way", cut(world, inbound)),
+                3 => ("one_way", cut(world, outbound)),
+                4 => ("partition", cut(world, inbound.into_iter().chain(outbound).collect())),
                 5 => ("disk_frozen", freeze(world, at)),
-                _ => ("hold", hold(world, dumb)),
+                _ => ("hold", hold(world, outbound)),
             };
             self.note(
                 world,
@@ -198,7 +188,7 @@ impl Nemesis {
                 Duration::MAX,
             );
         }
-        harmed
+        faulty
     }
 
     /// Leaves no majority until the next [`Nemesis::heal`]. It never freezes disks, because such nodes can still answer
@@ -216,8 +206,8 @@ impl Nemesis {
         } else {
             let all: Vec<usize> = (0..world.machines.len()).collect();
             let each = all.iter().flat_map(|at| links_between(world, &[*at], &all[at + 1..]));
-            let ways = each.collect();
-            ("partition", all, cut(world, ways))
+            let links = each.collect();
+            ("partition", all, cut(world, links))
         };
         let names = hit.iter().map(|at| world.name(*at)).collect();
         self.note(
@@ -235,8 +225,8 @@ impl Nemesis {
         let count = world.rng.random_range(1..=world.machines.len() - world.majority());
         let side = world.random_nodes(count);
         let others: Vec<usize> = (0..world.machines.len()).filter(|at| !side.contains(at)).collect();
-        let ways = links_between(world, &side, &others);
-        let undo = cut(world, ways);
+        let links = links_between(world, &side, &others);
+        let undo = cut(world, links);
         let names = side.iter().map(|at| world.name(*at)).collect();
         self.note(
             world,
@@ -254,22 +244,22 @@ impl Nemesis {
         }
     }
 
-    fn begin(&mut self, world: &mut World, harm: FaultKind, lasts: Duration) {
+    fn begin(&mut self, world: &mut World, kind: FaultKind, duration: Duration) {
         let leader = world.leader();
-        if harm == FaultKind::Stragglers && self.active.iter().any(|active| active.fault.kind == harm.name()) {
+        if kind == FaultKind::Stragglers && self.active.iter().any(|active| active.fault.kind == kind.name()) {
             return;
         }
-        let Some((hit, undo, details)) = harm.inject(world) else {
+        let Some((hit, undo, details)) = kind.inject(world) else {
             return;
         };
         let names = hit.iter().map(|at| world.name(*at)).collect();
-        let lasts = match harm {
-            _ if harm.is_instant() => Duration::ZERO,
+        let duration = match kind {
+            _ if kind.is_instant() => Duration::ZERO,
             FaultKind::Stragglers => stragglers::DURATION,
-            _ => lasts,
+            _ => duration,
         };
-        let until = world.now() + lasts;
-        self.note(world, leader, harm.name(), (names, undo, details), until);
+        let until = world.now() + duration;
+        self.note(world, leader, kind.name(), (names, undo, details), until);
     }
 
     /// Adds an injected fault. `leader` is the node that led before it.
@@ -287,6 +277,7 @@ impl Nemesis {
             majority_left: world.majority_left(),
             from: nanos(world.now()),
             until: None,
+            client_impact: Default::default(),
             details,
         };
         self.active.push(Active { fault, until, undo });
@@ -308,12 +299,12 @@ impl Nemesis {
         }
         let now = nanos(world.now());
         for active in self.active.iter_mut().filter(|active| !active.fault.majority_left) {
-            let goes_on = Fault {
+            let remainder = Fault {
                 majority_left: true,
                 from: now,
                 ..active.fault.clone()
             };
-            let lost = std::mem::replace(&mut active.fault, goes_on);
+            let lost = std::mem::replace(&mut active.fault, remainder);
             self.recorder.record(Event::Fault(Fault {
                 until: Some(now),
                 ..lost

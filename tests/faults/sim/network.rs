@@ -16,8 +16,8 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 use turmoil::net::{TcpListener, TcpStream};
 
-use super::{overlapping::Overlapping, world::LATENCY_MAX};
-use crate::{flow::copy_bidirectional, links};
+use super::world::LATENCY_MAX;
+use crate::{flow::copy_bidirectional, links, overlapping::Overlapping};
 
 /// A directed link between two hosts: for streams, from the host that opened them; for faults, from the sender.
 type Link = (String, String);
@@ -64,7 +64,7 @@ impl Streams {
                     return std::future::pending().await;
                 }
                 let broken = streams.token(&from, &to);
-                let began = turmoil::sim_elapsed();
+                let started_at = turmoil::sim_elapsed();
                 match TcpStream::connect((to.as_str(), port)).await {
                     Ok(stream) => Ok(BreakableStream {
                         stream: match streams.delays() {
@@ -74,8 +74,8 @@ impl Streams {
                         broken: Box::pin(broken.cancelled_owned()),
                     }),
                     // turmoil fails immediately when the link is cut. A real network gives no response.
-                    Err(_lost) if turmoil::sim_elapsed() == began => std::future::pending().await,
-                    Err(refused) => Err(refused),
+                    Err(_lost) if turmoil::sim_elapsed() == started_at => std::future::pending().await,
+                    Err(error) => Err(error),
                 }
             }
         })

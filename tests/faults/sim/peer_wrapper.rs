@@ -26,11 +26,11 @@ use tonic::Status;
 use super::{
     disk::{Disk, DurableRecord},
     member::Machine,
-    overlapping::Overlapping,
     trace::{Trace, digest},
 };
 use crate::{
     history::{Event, Fault},
+    overlapping::Overlapping,
     recorder::Recorder,
 };
 
@@ -49,8 +49,8 @@ struct Counted {
 
 impl MessageRepeats {
     /// Sets how many of a million messages are repeated. Returns a number with which [`MessageRepeats::end_twice`] undoes it.
-    pub(super) fn begin_repeating(&self, of_a_million: u64) -> u64 {
-        self.repeat_rates().begin(of_a_million)
+    pub(super) fn begin_repeating(&self, per_million: u64) -> u64 {
+        self.repeat_rates().begin(per_million)
     }
 
     /// Undoes one call of [`MessageRepeats::begin_twice`].
@@ -109,9 +109,9 @@ impl PeerWrapper {
             name: machine.name.as_str().into(),
             raft,
             trace: machine.trace.clone(),
-            repeats: machine.counts.clone(),
+            repeats: machine.repeats.clone(),
             disk: machine.disk.clone(),
-            violation: machine.alarms.clone(),
+            violation: machine.violation.clone(),
             recorder: machine.recorder.clone(),
             rng: Arc::new(Mutex::new(StdRng::seed_from_u64(seed))),
         }
@@ -145,11 +145,11 @@ impl PeerWrapper {
 
     /// Checks that a record was synced before it was acknowledged to the leader of term `to`. The disk must contain
     /// this very record, not another one with the same index.
-    fn check_append(&self, answer: &Result<AppendResponse, Status>, to: u64) {
+    fn check_append(&self, response: &Result<AppendResponse, Status>, to: u64) {
         let Ok(AppendResponse {
             result: Some(append_response::Result::Matched(LogId { term, index, .. })),
             ..
-        }) = answer
+        }) = response
         else {
             return;
         };
@@ -191,6 +191,7 @@ impl PeerWrapper {
             majority_left: true,
             from: now,
             until: Some(now),
+            client_impact: Default::default(),
             details: String::new(),
         }));
     }
@@ -202,9 +203,9 @@ impl PeerWrapper {
 
     /// Returns the delay after which to repeat a message; `None` = it isn't repeated.
     fn repeat_delay(&self) -> Option<Duration> {
-        let of_a_million = self.repeats.repeat_rates().current().copied().unwrap_or(0);
+        let per_million = self.repeats.repeat_rates().current().copied().unwrap_or(0);
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
-        let comes = of_a_million > 0 && rng.random_range(0..1_000_000) < of_a_million;
+        let comes = per_million > 0 && rng.random_range(0..1_000_000) < per_million;
         comes.then(|| Duration::from_millis(rng.random_range(0..LATE_MAX_MS)))
     }
 
@@ -216,9 +217,9 @@ impl PeerWrapper {
             tokio::spawn(async move {
                 tokio::time::sleep(later).await;
                 courier.note("repeated append", from, &request);
-                let mut answers = courier.raft.append(from, stream::iter([Ok(request)]).boxed());
+                let mut responses = courier.raft.append(from, stream::iter([Ok(request)]).boxed());
                 // Read the responses to the end, so that the request is processed.
-                while answers.next().await.is_some() {}
+                while responses.next().await.is_some() {}
             });
         }
     }
@@ -236,13 +237,13 @@ impl Consensus for PeerWrapper {
                 let _unseen = courier.raft.vote(from, request).await;
             });
         }
-        let (courier, answer) = (self.clone(), self.raft.vote(from, request));
+        let (courier, response) = (self.clone(), self.raft.vote(from, request));
         Box::pin(async move {
-            let answer = answer.await?;
-            if answer.granted && !request.pre_vote {
+            let response = response.await?;
+            if response.granted && !request.pre_vote {
                 courier.check_vote(request.vote);
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 
@@ -257,10 +258,10 @@ impl Consensus for PeerWrapper {
             }
         });
         let courier = self.clone();
-        let answers = self.raft.append(from, requests.boxed());
-        let checked = answers.inspect(move |answer| {
+        let responses = self.raft.append(from, requests.boxed());
+        let checked = responses.inspect(move |response| {
             if let Some(term) = begun.get() {
-                courier.check_append(answer, *term);
+                courier.check_append(response, *term);
             }
         });
         checked.boxed()
@@ -278,11 +279,11 @@ impl Consensus for PeerWrapper {
                 courier.note("snapshot", from, chunk);
             }
         });
-        let (courier, answer) = (self.clone(), self.raft.install_snapshot(from, chunks.boxed()));
+        let (courier, response) = (self.clone(), self.raft.install_snapshot(from, chunks.boxed()));
         Box::pin(async move {
-            let answer = answer.await?;
+            let response = response.await?;
             courier.note_installed();
-            Ok(answer)
+            Ok(response)
         })
     }
 

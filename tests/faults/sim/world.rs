@@ -4,9 +4,10 @@ use std::{cmp::Reverse, collections::BTreeSet, path::Path, time::Duration};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use roster::{
-    model::{ClusterId, Member, NodeId, NodeName},
+    model::{ClusterId, Member},
     raft::Role,
     storage::DataDir,
+    watch::HubLimits,
 };
 
 use super::{
@@ -20,7 +21,10 @@ use super::{
     peer_wrapper::{FirstViolation, MessageRepeats},
     trace::Trace,
 };
-use crate::recorder::Recorder;
+use crate::{
+    harness::in_process::{self, Settings},
+    recorder::Recorder,
+};
 
 /// The simulated time of one step.
 const TICK: Duration = Duration::from_millis(2);
@@ -35,8 +39,10 @@ const STREAM_CAPACITY: usize = 65_536;
 const CHECK_INTERVAL_STEPS: u32 = 5;
 /// The number of steps between two samples of the nodes' state.
 const SAMPLE_INTERVAL_STEPS: u32 = 200;
-/// The time after which a node ends because its disk hasn't finished a write. `server` does the same.
+/// The time after which a node exits because its disk hasn't finished a write. `server` does the same.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The range of the nodes' snapshot thresholds. They are low, so that logs are purged and followers need snapshots.
+const SNAPSHOT_AFTER_BYTES: std::ops::Range<u64> = 1_000..20_000;
 
 /// The simulated machines, clients and network.
 pub(super) struct World {
@@ -72,25 +78,35 @@ impl World {
             .tcp_capacity(STREAM_CAPACITY)
             .enable_random_order()
             .build();
-        let (streams, counts, alarms) = (Streams::default(), MessageRepeats::default(), FirstViolation::default());
-        let founders: Vec<Member> = (1..=plan.nodes).map(member).collect();
+        let (streams, repeats, violation) = (Streams::default(), MessageRepeats::default(), FirstViolation::default());
+        let initial_members: Vec<Member> = (1..=plan.nodes).map(member).collect();
         let kept_behind_snapshot = rng.random_range(5..200);
+        // Keep a short history, so that some resumed watches find it compacted.
+        let hub_limits = HubLimits {
+            history_changes: usize::try_from(kept_behind_snapshot).unwrap_or(usize::MAX),
+            ..HubLimits::default()
+        };
         let mut machines = Vec::new();
-        for founder in &founders {
-            let name = founder.name.to_string();
+        for member in &initial_members {
+            let name = member.name.to_string();
             let machine = Machine::new(MachineParts {
                 folder: DataDir::open(&folder.join(&name)).map_err(|error| error.to_string())?,
                 name: name.clone(),
-                node_id: founder.node_id,
+                node_id: member.node_id,
                 cluster_id: ClusterId::new(plan.seed | 1 << 60).ok_or("invalid cluster id")?,
-                founders: founders.clone(),
+                initial_members: initial_members.clone(),
                 clock: SkewedClock::new(Duration::from_millis(rng.random_range(0..100_000_000))),
                 streams: streams.clone(),
                 trace: trace.clone(),
-                counts: counts.clone(),
-                alarms: alarms.clone(),
+                repeats: repeats.clone(),
+                violation: violation.clone(),
                 recorder: recorder.clone(),
-                kept_behind_snapshot,
+                settings: Settings {
+                    hub_limits,
+                    kept_behind_snapshot,
+                    snapshot_after_bytes: rng.random_range(SNAPSHOT_AFTER_BYTES),
+                    ..Settings::default()
+                },
                 seed: rng.random(),
             });
             let host = machine.clone();
@@ -104,8 +120,8 @@ impl World {
             clients: Vec::new(),
             link_faults: LinkFaults::new(streams.clone()),
             streams,
-            repeats: counts,
-            violation: alarms,
+            repeats,
+            violation,
             trace,
             rng,
             down: BTreeSet::new(),
@@ -140,7 +156,7 @@ impl World {
         Ok(ended)
     }
 
-    /// Ends nodes that exited or whose disk hangs, and restarts them after a while, as a supervisor does.
+    /// Kills nodes that exited or whose disk hangs, and restarts them after a while, as a supervisor does.
     fn restart_exited_nodes(&mut self) {
         let now = self.now();
         for at in 0..self.machines.len() {
@@ -227,16 +243,16 @@ impl World {
         self.machines[at].name.clone()
     }
 
+    fn can_reach(&self, a: usize, b: usize) -> bool {
+        a == b || self.link_faults.is_open(&self.machines[a].name, &self.machines[b].name)
+    }
+
     /// Returns the largest set of nodes that run, can write, and all reach each other.
     pub(super) fn largest_connected_group(&self) -> Vec<usize> {
         let works = |at: &usize| !self.down.contains(at) && !self.machines[*at].disk.is_frozen();
-        let reach = |a: usize, b: usize| {
-            let (a, b) = (&self.machines[a].name, &self.machines[b].name);
-            a == b || self.link_faults.is_open(a, b)
-        };
         let sets = 0_u32..1 << self.machines.len();
         let members = |set: u32| (0..self.machines.len()).filter(move |at| set >> at & 1 == 1);
-        let connected = |set: &u32| members(*set).all(|a| works(&a) && members(*set).all(|b| reach(a, b)));
+        let connected = |set: &u32| members(*set).all(|a| works(&a) && members(*set).all(|b| self.can_reach(a, b)));
         let largest = sets
             .filter(connected)
             .max_by_key(|set| (set.count_ones(), Reverse(*set)));
@@ -247,12 +263,8 @@ impl World {
     /// because a leader can still serve reads with the confirmations of other nodes.
     pub(super) fn majority_left(&self) -> bool {
         let runs = |at: &usize| !self.down.contains(at);
-        let reach = |a: usize, b: usize| {
-            let (a, b) = (&self.machines[a].name, &self.machines[b].name);
-            a == b || self.link_faults.is_open(a, b)
-        };
         let all = 0..self.machines.len();
-        let reached = |a: usize| all.clone().filter(runs).filter(|b| reach(a, *b)).count();
+        let reached = |a: usize| all.clone().filter(runs).filter(|b| self.can_reach(a, *b)).count();
         all.clone().filter(runs).any(|a| reached(a) >= self.majority())
     }
 
@@ -269,9 +281,9 @@ impl World {
         last.max().unwrap_or(0)
     }
 
-    /// Returns whether a node that isn't in `harmed` has applied a client's command after an index.
-    pub(super) fn has_applied_a_command(&self, beyond: u64, harmed: &[usize]) -> bool {
-        let mut whole = (0..self.machines.len()).filter(|at| !harmed.contains(at));
+    /// Returns whether a node that isn't in `faulty` has applied a client's command after an index.
+    pub(super) fn has_applied_a_command(&self, beyond: u64, faulty: &[usize]) -> bool {
+        let mut whole = (0..self.machines.len()).filter(|at| !faulty.contains(at));
         whole.any(|at| {
             let machine = &self.machines[at];
             let applied = machine
@@ -309,12 +321,8 @@ impl World {
 }
 
 fn member(number: usize) -> Member {
-    let name = format!("n{number}");
     Member {
-        node_id: NodeId(number as u64),
-        peer_address: format!("{name}:{PEER_PORT}"),
-        client_address: format!("{name}:{CLIENT_PORT}"),
-        name: NodeName::parse(&name).expect("a letter and a number form a valid name"),
-        voter: true,
+        client_address: format!("n{number}:{CLIENT_PORT}"),
+        ..in_process::member(number as u64, format!("n{number}:{PEER_PORT}"))
     }
 }

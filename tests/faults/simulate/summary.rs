@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Report, STORY_LINES, Seed};
+use super::{DESCRIPTION_LINES, Report, Seed};
 
 /// The minimum number of seeds from which the required events must have occurred.
 const REQUIRED_EVENTS_FROM_SEEDS: usize = 100;
@@ -26,6 +26,8 @@ const P99_COMMIT_MAX: Duration = Duration::from_secs(5);
 pub struct Summary {
     /// The number of seeds that have ended.
     pub seeds: usize,
+    /// The lowest and the highest seed that have finished.
+    pub seed_range: Option<(u64, u64)>,
     /// The sums of all results. `seed`, `nodes` and `trace` are those of the seed that ended last.
     pub total: Report,
     /// The times that healthy majorities needed to commit, in milliseconds.
@@ -37,6 +39,8 @@ pub struct Summary {
 impl Summary {
     pub(super) fn add(&mut self, seed: Seed, report: Report) {
         self.seeds += 1;
+        let (min, max) = self.seed_range.unwrap_or((seed.number, seed.number));
+        self.seed_range = Some((min.min(seed.number), max.max(seed.number)));
         let total = &mut self.total;
         (total.seed, total.nodes) = (report.seed, report.nodes);
         total.trace.clone_from(&report.trace);
@@ -79,9 +83,9 @@ impl Summary {
         }
         let [_, p99, _] = self.recovery_percentiles();
         if u128::from(p99) > P99_COMMIT_MAX.as_millis() {
-            let story =
+            let description =
                 format!("99 of 100 healthy majorities committed within {p99} ms, but {P99_COMMIT_MAX:?} are allowed");
-            lacks.push(("A3", story));
+            lacks.push(("A3", description));
         }
         lacks
     }
@@ -92,8 +96,8 @@ impl Summary {
         let mut sorted = self.recovered_ms.clone();
         sorted.sort_unstable();
         // Use the nearest rank.
-        let within = |percent: usize| sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1).copied();
-        [50, 99, 100].map(|percent| within(percent).unwrap_or(0))
+        let percentile = |percent: usize| sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1).copied();
+        [50, 99, 100].map(|percent| percentile(percent).unwrap_or(0))
     }
 
     /// Returns the most important figures in one line.
@@ -142,9 +146,9 @@ impl Summary {
                 seed.nodes,
                 seed.replay()
             );
-            for (checker, story) in violations {
-                let story: Vec<&str> = story.lines().take(STORY_LINES).collect();
-                text += &format!("  {checker}: {}\n", story.join("\n    "));
+            for (checker, description) in violations {
+                let description: Vec<&str> = description.lines().take(DESCRIPTION_LINES).collect();
+                text += &format!("  {checker}: {}\n", description.join("\n    "));
             }
         }
         for (name, what) in self.campaign_violations() {
@@ -159,7 +163,7 @@ mod tests {
     use super::*;
 
     /// Returns the report of a seed with all required events.
-    fn whole(recovered_ms: u64) -> Report {
+    fn complete_report(recovered_ms: u64) -> Report {
         Report {
             faults: [("kill".to_owned(), 1), ("hold".to_owned(), 1)].into(),
             seen: REQUIRED_EVENTS
@@ -180,7 +184,7 @@ mod tests {
 
     #[test]
     fn missing_events_fail_large_campaigns() {
-        assert_eq!(summary((0..100).map(|_| whole(7))).campaign_violations(), []);
+        assert_eq!(summary((0..100).map(|_| complete_report(7))).campaign_violations(), []);
         assert_eq!(
             summary((0..99).map(|_| Report::default())).campaign_violations(),
             [],
@@ -191,7 +195,7 @@ mod tests {
             REQUIRED_EVENTS.len() + 1
         );
         for (name, what) in REQUIRED_EVENTS {
-            let mut reports: Vec<_> = (0..100).map(|_| whole(7)).collect();
+            let mut reports: Vec<_> = (0..100).map(|_| complete_report(7)).collect();
             for report in &mut reports {
                 report.seen.remove(name);
             }
@@ -201,7 +205,7 @@ mod tests {
             );
         }
         let without = |kind: &str| {
-            let mut report = whole(7);
+            let mut report = complete_report(7);
             report.faults.insert(kind.to_owned(), 0);
             report
         };
@@ -210,8 +214,17 @@ mod tests {
     }
 
     #[test]
+    fn seed_range_covers_the_finished_seeds() {
+        let mut summary = Summary::default();
+        for number in [4, 2] {
+            summary.add(Seed { number, nodes: 3 }, Report::default());
+        }
+        assert_eq!(summary.seed_range, Some((2, 4)));
+    }
+
+    #[test]
     fn one_slow_recovery_in_100_is_allowed() {
-        let slow = |many: u64| summary((0..100).map(|at| whole(if at < many { 9_000 } else { 100 + at })));
+        let slow = |many: u64| summary((0..100).map(|at| complete_report(if at < many { 9_000 } else { 100 + at })));
         assert_eq!(slow(1).recovery_percentiles(), [150, 199, 9_000]);
         assert_eq!(slow(1).campaign_violations(), []);
         let names: Vec<_> = slow(2).campaign_violations().iter().map(|(name, _)| *name).collect();

@@ -157,7 +157,7 @@ mod tests {
 
     #[tokio::test]
     async fn refused_connection_counts_as_unreachable() {
-        let address = crate::loopback::free_address();
+        let address = crate::harness::loopback::free_address();
         let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
         let channel = roster_api::transport::Connector::default().channel(&endpoint);
         let mut leases = roster::wire::v1::leases_client::LeasesClient::new(channel);

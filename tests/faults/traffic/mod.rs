@@ -179,9 +179,3 @@ pub async fn run_client(
         Kind::Renewer => renewer::run(session).await,
     }
 }
-
-/// Returns a connector for TCP.
-#[must_use]
-pub fn tcp() -> Connector {
-    Connector::default()
-}

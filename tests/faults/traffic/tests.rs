@@ -3,26 +3,22 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
+    path::Path,
     time::Duration,
 };
 
 use tokio::{task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{Kind, Options, Target, final_reads, node_status, run_client, tcp};
+use super::{Kind, Options, Target, final_reads, run_client};
 use crate::{
     check::{CheckOptions, check},
+    harness::processes::{Cluster, Node},
     history::{Answer, Call, Event, Fault, History, Overview, RenewOutcome, Reply, Request, Run, Start},
-    loopback::free_address,
     processes::committed_log,
     recorder::Recorder,
 };
 
-/// The time within which a cluster must have a leader.
-const START_MAX: Duration = Duration::from_secs(30);
 /// The minimum time that the clients run before a node is killed, and again afterwards.
 const RUN_MIN: Duration = Duration::from_secs(6);
 /// The maximum time until everything has occurred, on a busy machine.
@@ -72,106 +68,11 @@ const WATCHES: [&str; 11] = [
     "change LEFT_SELECTOR",
 ];
 
-/// Returns the path of the binary: that of `ROSTER_BIN`, or the one that was built with this test.
-fn roster() -> PathBuf {
-    if let Some(path) = std::env::var_os("ROSTER_BIN") {
-        return path.into();
-    }
-    let own = std::env::current_exe().unwrap();
-    let path = own.parent().and_then(Path::parent).unwrap().join("roster");
-    assert!(
-        path.exists(),
-        "{} doesn't exist: build the server first",
-        path.display()
-    );
-    path
-}
-
-/// Three real processes, which are killed when the value is dropped.
-struct Cluster {
-    folder: tempfile::TempDir,
-    addresses: Vec<(String, String)>,
-    children: Vec<Option<Child>>,
-}
-
-impl Cluster {
-    fn start() -> Self {
-        let address = || free_address().to_string();
-        let addresses: Vec<_> = (0..3).map(|_| (address(), address())).collect();
-        let mut cluster = Self {
-            folder: tempfile::tempdir().unwrap(),
-            addresses,
-            children: vec![None, None, None],
-        };
-        for node in 0..3 {
-            cluster.start_node(node);
-        }
-        cluster
-    }
-
-    fn start_node(&mut self, node: usize) {
-        let founders: Vec<String> = (self.addresses.iter().enumerate())
-            .map(|(at, (_, peer))| format!("n{}={peer}", at + 1))
-            .collect();
-        let (client, peer) = &self.addresses[node];
-        let name = format!("n{}", node + 1);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.folder.path().join(format!("{name}.log")))
-            .unwrap();
-        let child = Command::new(roster())
-            .args(["server", "--name", &name, "--client-addr", client, "--peer-addr", peer])
-            .args(["--initial-cluster", &founders.join(",")])
-            .arg("--data-dir")
-            .arg(self.folder.path().join(&name))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .unwrap();
-        self.children[node] = Some(child);
-    }
-
-    fn kill(&mut self, node: usize) {
-        if let Some(mut child) = self.children[node].take() {
-            child.kill().unwrap();
-            child.wait().unwrap();
-        }
-    }
-
-    fn target(&self) -> Target {
-        let node = |(at, (client, _)): (usize, &(String, String))| {
-            let uri = format!("http://{client}").parse().unwrap();
-            (format!("n{}", at + 1), uri)
-        };
-        Target {
-            nodes: self.addresses.iter().enumerate().map(node).collect(),
-            connector: tcp(),
-        }
-    }
-
-    /// Waits until a node leads, and returns it.
-    async fn leader(&self) -> usize {
-        let (target, until) = (self.target(), Instant::now() + START_MAX);
-        loop {
-            for node in 0..3 {
-                let status = node_status(&target, node, Duration::from_secs(1)).await;
-                if status.is_ok_and(|status| status.role.eq_ignore_ascii_case("leader")) {
-                    return node;
-                }
-            }
-            assert!(Instant::now() < until, "no leader within {START_MAX:?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in 0..3 {
-            self.kill(node);
-        }
+fn target(cluster: &Cluster) -> Target {
+    let endpoint = |node: &Node| (node.name.clone(), node.url().parse().unwrap());
+    Target {
+        nodes: cluster.nodes.iter().map(endpoint).collect(),
+        connector: Default::default(),
     }
 }
 
@@ -186,8 +87,7 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
         seed,
         ..Options::default()
     };
-    cluster.leader().await;
-    let (target, stop) = (cluster.target(), CancellationToken::new());
+    let (target, stop) = (target(cluster), CancellationToken::new());
     let mut clients = JoinSet::new();
     for (number, kind) in (1..).zip(Kind::mixture(14)) {
         let (target, options, recorder, stop) = (target.clone(), options.clone(), recorder.clone(), stop.clone());
@@ -196,9 +96,9 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     tokio::time::sleep(RUN_MIN).await;
     let leader = cluster.leader().await;
     let from = recorder.now();
-    cluster.kill(leader);
+    cluster.nodes[leader].kill();
     tokio::time::sleep(RUN_MIN / 2).await;
-    cluster.start_node(leader);
+    cluster.nodes[leader].start();
     recorder.record(Event::Fault(Fault {
         kind: "kill".into(),
         nodes: vec![target.nodes[leader].0.clone()],
@@ -206,6 +106,7 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
         majority_left: true,
         from,
         until: Some(recorder.now()),
+        client_impact: Default::default(),
         details: "kill -9 and restart".into(),
     }));
     tokio::time::sleep(RUN_MIN / 2).await;
@@ -228,16 +129,13 @@ fn missing<'a>(occurred: &BTreeMap<String, usize>, wanted: &[&'a str]) -> Vec<&'
     never.copied().collect()
 }
 
-/// Ends the nodes and records their committed logs, so that the history can be checked.
+/// Kills the nodes and records their committed logs, so that the history can be checked.
 async fn record_logs(cluster: &mut Cluster, recorder: &Recorder) {
-    let target = cluster.target();
-    let status = node_status(&target, 0, START_MAX).await.unwrap();
+    let status = cluster.nodes[0].status().await.unwrap();
     let through = status.applied_index.unsigned_abs();
-    for node in 0..3 {
-        cluster.kill(node);
-    }
-    for (name, _) in &target.nodes {
-        for record in committed_log::read_committed_log(name, &cluster.folder.path().join(name), 0, through)
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    for node in &cluster.nodes {
+        for record in committed_log::read_committed_log(&node.name, &node.data_dir, 0, through)
             .unwrap()
             .records
         {
@@ -380,7 +278,8 @@ async fn traffic_gives_every_checker_work() {
         .and_then(|seed| seed.parse().ok())
         .unwrap_or(7);
     println!("seed {seed}");
-    let mut cluster = Cluster::start();
+    let mut cluster = Cluster::start(3).await;
+    cluster.check_logs = false;
     let history = run(&mut cluster, seed).await;
     let counts = occurred(&history);
     for (name, count) in &counts {

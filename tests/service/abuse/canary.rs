@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, transport::Channel};
 
 use crate::{
-    harness::{Cluster, register},
-    support::of,
+    harness::processes::Cluster,
+    support::{of, register},
 };
 
 /// The interval between two rounds of calls to a node.
@@ -85,34 +85,34 @@ async fn call_node(channel: Channel, node: String, stop: CancellationToken) -> N
     let mut lease_id = 0;
     while !stop.is_cancelled() {
         let next = Instant::now() + CALL_INTERVAL;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let registered = registry.register(with_timeout(register(&service, "1"))).await;
-        if let Some(answer) = stats.record(&node, "register", began, registered) {
-            lease_id = answer.instance.expect("the response has an instance").lease_id;
+        if let Some(response) = stats.record(&node, "register", started_at, registered) {
+            lease_id = response.instance.expect("the response has an instance").lease_id;
         }
 
-        let began = Instant::now();
+        let started_at = Instant::now();
         let list = ListRequest {
             selector: Some(of(&service)),
             ..ListRequest::default()
         };
         let listed = registry.list(with_timeout(list)).await;
-        if let Some(answer) = stats.record(&node, "list", began, listed) {
+        if let Some(response) = stats.record(&node, "list", started_at, listed) {
             assert_eq!(
-                answer.instances.len(),
+                response.instances.len(),
                 usize::from(lease_id > 0),
                 "{node} lists the wrong instances"
             );
         }
 
-        let began = Instant::now();
+        let started_at = Instant::now();
         let renewal = RenewRequest {
             seq: 1,
             lease_ids: vec![lease_id],
         };
         let renewed = leases.renew(with_timeout(renewal)).await;
-        if let Some(answer) = stats.record(&node, "renew", began, renewed) {
-            match answer.results[0].outcome() {
+        if let Some(response) = stats.record(&node, "renew", started_at, renewed) {
+            match response.results[0].outcome() {
                 Outcome::Renewed => {}
                 Outcome::Unconfirmed => stats.failed.push(format!("{node} didn't confirm a renewal")),
                 other => assert_eq!(lease_id, 0, "{node}: the canary's lease is {other:?}"),
@@ -130,10 +130,16 @@ fn with_timeout<T>(message: T) -> Request<T> {
 }
 
 impl NodeStats {
-    fn record<T>(&mut self, node: &str, call: &str, began: Instant, answer: Result<Response<T>, Status>) -> Option<T> {
-        self.waited.push(began.elapsed());
-        match answer {
-            Ok(answer) => Some(answer.into_inner()),
+    fn record<T>(
+        &mut self,
+        node: &str,
+        call: &str,
+        started_at: Instant,
+        response: Result<Response<T>, Status>,
+    ) -> Option<T> {
+        self.waited.push(started_at.elapsed());
+        match response {
+            Ok(response) => Some(response.into_inner()),
             Err(status) => {
                 let (code, message) = (status.code(), status.message());
                 self.failed

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::{canary::Canary, frames::RawConnection};
-use crate::harness::{Cluster, TIMEOUT};
+use crate::harness::processes::{Cluster, TIMEOUT};
 
 /// The limit of open files. It suffices for the database, the connections between nodes and some clients.
 const FILES_MAX: u32 = 512;
@@ -17,12 +17,12 @@ const FLOOD_DURATION: Duration = Duration::from_secs(12);
 const CONNECTIONS: usize = 2_000;
 
 /// Opens connections that start HTTP/2 and then only answer pings. Closed connections are opened again.
-async fn flood_with_pings(address: SocketAddr, lasts: Duration) {
+async fn flood_with_pings(address: SocketAddr, duration: Duration) {
     let one = async || {
-        let until = Instant::now() + lasts;
+        let until = Instant::now() + duration;
         while Instant::now() < until {
-            if let Ok(mut wire) = RawConnection::open_http2(address).await {
-                wire.until_closed(true, until - Instant::now()).await;
+            if let Ok(mut connection) = RawConnection::open_http2(address).await {
+                connection.until_closed(true, until - Instant::now()).await;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -32,17 +32,16 @@ async fn flood_with_pings(address: SocketAddr, lasts: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_flood_leaves_enough_files_for_node() {
-    let mut cluster = Cluster::prepare(3);
+    let mut cluster = Cluster::stopped(3);
     for node in &mut cluster.nodes {
-        node.files_max = Some(FILES_MAX);
-        node.start();
+        node.start_with_file_limit(FILES_MAX);
     }
     for node in &cluster.nodes {
         node.wait_ready().await;
     }
     let canary = Canary::start(&cluster).await;
     let at = cluster.leader().await;
-    let client: SocketAddr = cluster.nodes[at].endpoint.parse().expect("a valid address");
+    let client: SocketAddr = cluster.nodes[at].addresses.client;
     let pressing = tokio::spawn(flood_with_pings(client, Duration::from_secs(4)));
 
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -63,7 +62,7 @@ async fn client_flood_leaves_enough_files_for_node() {
     while cluster.nodes[at]
         .registry()
         .await
-        .list(crate::harness::list_all())
+        .list(crate::support::list_all())
         .await
         .is_err()
     {
@@ -81,14 +80,14 @@ async fn node_rejoins_during_flood_of_silent_connections() {
     let mut cluster = Cluster::start(3).await;
     let at = cluster.leader().await;
     let other = (at + 1) % 3;
-    let peer: SocketAddr = cluster.nodes[at].peer_endpoint.parse().expect("a valid address");
+    let peer: SocketAddr = cluster.nodes[at].addresses.peer;
     // They occupy all peer connections until the node closes them, and then connect again.
     let silent = tokio::spawn(async move {
         let one = async || {
             let until = Instant::now() + FLOOD_DURATION;
             while Instant::now() < until {
-                if let Ok(mut wire) = RawConnection::open(peer).await {
-                    wire.until_closed(false, FLOOD_DURATION).await;
+                if let Ok(mut connection) = RawConnection::open(peer).await {
+                    connection.until_closed(false, FLOOD_DURATION).await;
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

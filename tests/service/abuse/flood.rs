@@ -15,6 +15,7 @@ use super::{
         initial_window, message, ping, pong, reset, settings,
     },
 };
+use crate::harness::processes::{Cluster, TIMEOUT};
 
 /// The number of connections that flood at the same time.
 const CONNECTIONS: usize = 4;
@@ -119,13 +120,19 @@ async fn continuations(target: Target) {
 async fn pings_and_settings(target: Target) {
     let pings = || flood(target, &[], |_| ping().repeat(1_000));
     // Acknowledgements of pings that the node never sent. An HTTP/2 library may log each of them.
-    let answers = || flood(target, &[], |_| pong().repeat(1_000));
+    let responses = || flood(target, &[], |_| pong().repeat(1_000));
     let again = || {
         flood(target, &[], |turn| {
             [settings(&[]), initial_window(turn)].concat().repeat(500)
         })
     };
-    join_all([pings().boxed(), again().boxed(), answers().boxed(), answers().boxed()]).await;
+    join_all([
+        pings().boxed(),
+        again().boxed(),
+        responses().boxed(),
+        responses().boxed(),
+    ])
+    .await;
 }
 
 async fn giant_headers(target: Target) {
@@ -143,8 +150,8 @@ async fn giant_headers(target: Target) {
                 let first = pieces.next().expect("the header block isn't empty");
                 let flags = |last: bool| if last { END_HEADERS } else { 0 };
                 let mut sent = headers(stream, flags(pieces.peek().is_none()) | END_STREAM, first);
-                while let Some(piece) = pieces.next() {
-                    sent.extend(continuation(stream, flags(pieces.peek().is_none()), piece));
+                while let Some(chunk) = pieces.next() {
+                    sent.extend(continuation(stream, flags(pieces.peek().is_none()), chunk));
                 }
                 // The node may close the connection at any time.
                 let _refused = wire.send(&sent).await;
@@ -195,8 +202,8 @@ async fn invalid_calls(target: Target) {
             .await
             .expect("the node accepts connections");
         let block = call(target.method(), &[("content-type", kind)]);
-        let asked = [headers(1, END_HEADERS, &block), data(1, END_STREAM, &message(&[]))].concat();
-        wire.send(&asked).await.expect("the connection is open");
+        let bytes_to_send = [headers(1, END_HEADERS, &block), data(1, END_STREAM, &message(&[]))].concat();
+        wire.send(&bytes_to_send).await.expect("the connection is open");
         wire.text(Duration::from_millis(100)).await;
     }
     if target.port == Port::Client {
@@ -211,6 +218,30 @@ async fn invalid_calls(target: Target) {
     }
 }
 
+/// Returns an empty message, compressed with gzip.
+fn gzip_message() -> Vec<u8> {
+    let mut bytes = message(&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 2, 0xff, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+    // The first byte of a message marks it as compressed.
+    bytes[0] = 1;
+    bytes
+}
+
+/// A node that never decompresses requests is safe from decompression bombs.
+#[tokio::test(flavor = "multi_thread")]
+async fn compressed_request_is_rejected() {
+    let cluster = Cluster::start(1).await;
+    for (encoding, request, is_served) in [("identity", message(&[]), true), ("gzip", gzip_message(), false)] {
+        let mut connection = RawConnection::open_http2(cluster.nodes[0].addresses.client)
+            .await
+            .expect("the node accepts connections");
+        let block = call("/roster.v1.Registry/ListNamespaces", &[("grpc-encoding", encoding)]);
+        let frames = [headers(1, END_HEADERS, &block), data(1, END_STREAM, &request)];
+        connection.send(&frames.concat()).await.expect("the connection is open");
+        let result = tokio::time::timeout(TIMEOUT, connection.receives_message()).await;
+        assert_eq!(result, Ok(is_served), "{encoding}");
+    }
+}
+
 /// Sends messages that are marked as compressed. The node must reject them without trying to decompress them.
 async fn compressed_messages(target: Target) {
     let until = Instant::now() + target.lasts;
@@ -220,20 +251,16 @@ async fn compressed_messages(target: Target) {
                 return;
             };
             let block = call(target.method(), &[("grpc-encoding", encoding)]);
-            // The first byte of a message marks it as compressed.
-            let mut bomb = message(&[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 2, 0xff]);
-            bomb[0] = 1;
-            bomb.extend([0xed, 0xc1].repeat(5_000));
             // A message that claims to have 4 GiB. The node must not allocate memory for it.
             let claimed = [0, 0xff, 0xff, 0xff, 0xff, 1, 2, 3];
-            let asked = [
+            let bytes_to_send = [
                 headers(1, END_HEADERS, &block),
-                data(1, END_STREAM, &bomb),
+                data(1, END_STREAM, &gzip_message()),
                 headers(3, END_HEADERS, &call(target.method(), &[])),
                 data(3, 0, &claimed),
             ];
             // The node may close the connection.
-            let _refused = wire.send(&asked.concat()).await;
+            let _refused = wire.send(&bytes_to_send.concat()).await;
             wire.until_closed(true, Duration::from_millis(20)).await;
         }
     }
@@ -250,7 +277,7 @@ async fn renewals(target: Target) {
             .expect("the node accepts connections");
         let mut leases = LeasesClient::new(channel);
         let (send, receive) = tokio::sync::mpsc::channel(16);
-        let mut answers = leases
+        let mut responses = leases
             .keep_alive(ReceiverStream::new(receive))
             .await
             .expect("the stream opens")
@@ -269,8 +296,8 @@ async fn renewals(target: Target) {
             seq
         });
         let mut answered = 0;
-        while let Some(answer) = answers.message().await.expect("the stream is open") {
-            assert_eq!(answer.results.len(), 10_000);
+        while let Some(response) = responses.message().await.expect("the stream is open") {
+            assert_eq!(response.results.len(), 10_000);
             answered += 1;
         }
         assert_eq!(sending.await.expect("the task doesn't panic"), answered);

@@ -147,9 +147,9 @@ impl RawConnection {
 
     /// Opens a connection and starts HTTP/2.
     pub(crate) async fn open_http2(address: SocketAddr) -> io::Result<Self> {
-        let mut wire = Self::open(address).await?;
-        wire.send(&[PREFACE, &settings(&[])].concat()).await?;
-        Ok(wire)
+        let mut connection = Self::open(address).await?;
+        connection.send(&[PREFACE, &settings(&[])].concat()).await?;
+        Ok(connection)
     }
 
     /// Sends bytes. Fails if the other end doesn't accept them within 20 s.
@@ -158,27 +158,40 @@ impl RawConnection {
         sent.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Reads until the other end closes the connection, but not longer than `within`. Answers pings if `polite` is set.
-    pub(crate) async fn until_closed(&mut self, polite: bool, within: Duration) -> Ended {
-        let mut said = None;
+    /// Reads until the other end closes the connection, but not longer than `timeout`.
+    pub(crate) async fn until_closed(&mut self, acknowledge_pings: bool, timeout: Duration) -> Ended {
+        let mut error_code = None;
         let reading = async {
             while let Some((kind, flags, payload)) = self.next_frame().await {
                 if kind == GOAWAY {
                     let code = payload.get(4..8).and_then(|code| code.try_into().ok());
-                    said = code.map(u32::from_be_bytes);
+                    error_code = code.map(u32::from_be_bytes);
                 }
-                let asked = kind == PING && flags & ACK == 0;
-                if polite && asked && self.send(&frame(PING, ACK, 0, &payload)).await.is_err() {
+                let is_ping = kind == PING && flags & ACK == 0;
+                if acknowledge_pings && is_ping && self.send(&frame(PING, ACK, 0, &payload)).await.is_err() {
                     break;
                 }
             }
         };
-        let ended = tokio::time::timeout(within, reading).await;
-        match (ended, said) {
+        let ended = tokio::time::timeout(timeout, reading).await;
+        match (ended, error_code) {
             (_, Some(code)) => Ended::GoAway(code),
             (Ok(()), None) => Ended::Closed,
             (Err(_elapsed), None) => Ended::Open,
         }
+    }
+
+    /// Reads the response to the only call on this connection, and returns whether it contains a message.
+    pub(crate) async fn receives_message(&mut self) -> bool {
+        while let Some((kind, flags, payload)) = self.next_frame().await {
+            match kind {
+                DATA if !payload.is_empty() => return true,
+                DATA | HEADERS if flags & END_STREAM != 0 => break,
+                RST_STREAM => break,
+                _ => {}
+            }
+        }
+        false
     }
 
     /// Returns the type, flags and payload of the next frame, or `None` if the connection is closed.
@@ -191,11 +204,11 @@ impl RawConnection {
         Some((head[3], head[4], payload))
     }
 
-    /// Reads text until the other end closes the connection, but not longer than `within`.
-    pub(crate) async fn text(&mut self, within: Duration) -> String {
+    /// Reads text until the other end closes the connection, but not longer than `timeout`.
+    pub(crate) async fn text(&mut self, timeout: Duration) -> String {
         let mut text = Vec::new();
         // After a timeout, `text` contains what has arrived.
-        let _elapsed = tokio::time::timeout(within, self.read.read_to_end(&mut text)).await;
+        let _elapsed = tokio::time::timeout(timeout, self.read.read_to_end(&mut text)).await;
         String::from_utf8_lossy(&text).into_owned()
     }
 }

@@ -12,14 +12,21 @@ mod frames;
 mod idle;
 mod slow;
 
-use std::{env, fs, net::SocketAddr, time::Duration};
+use std::{
+    env,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
-use roster::wire::v1::{GetNodeStatusRequest, cluster_client::ClusterClient};
 use tokio::time::Instant;
 
 use self::canary::{Canary, CanaryStats};
-use crate::harness::{Cluster, Node, TIMEOUT};
+use crate::harness::processes::{Cluster, Node, TIMEOUT, resident_kib};
 
 /// The maximum number of lines that a node may log per second.
 const LOG_LINES_PER_S_MAX: f64 = 20.0;
@@ -29,7 +36,7 @@ const P99_MAX: Duration = Duration::from_secs(2);
 const BUSY_P99: Duration = Duration::from_millis(50);
 /// The number of additional file descriptors that may be open after an abuse, because connections between nodes come
 /// and go.
-const DESCRIPTORS_LEFT_MAX: usize = 20;
+const DESCRIPTORS_LEFT_MAX: u64 = 20;
 
 /// A port of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,47 +79,31 @@ impl Target {
 #[derive(Clone, Copy, Debug)]
 struct Usage {
     resident_kib: u64,
-    descriptors: usize,
+    descriptors: u64,
     log_lines: usize,
 }
 
 impl Usage {
     fn of(node: &Node) -> Self {
-        let process = format!("/proc/{}", node.pid());
-        let status = fs::read_to_string(format!("{process}/status")).expect("the node is running");
-        let resident = status
-            .lines()
-            .find_map(|line| line.strip_prefix("VmRSS:"))
-            .expect("the file has this line");
-        let resident = resident.trim().trim_end_matches("kB").trim().parse();
+        let resident_kib = node.resident_kb();
+        assert!(resident_kib > 0, "{} is not running", node.name);
         Self {
-            resident_kib: resident.expect("a valid number"),
-            descriptors: fs::read_dir(format!("{process}/fd"))
-                .expect("the node is running")
-                .count(),
+            resident_kib,
+            descriptors: node.open_files(),
             log_lines: node.log().lines().count(),
         }
     }
 }
 
 async fn term(node: &Node) -> i64 {
-    let mut client = ClusterClient::connect(node.url()).await.expect("the node is running");
-    let status = client
-        .get_node_status(GetNodeStatusRequest {})
-        .await
-        .expect("the node returns its status")
-        .into_inner();
+    let status = node.status().await.expect("the node returns its status");
     status.header.expect("the response has a header").term
 }
 
-/// Keeps the maximum of a node's resident memory in `largest`, in KiB, until the task is aborted.
-async fn follow_memory(pid: u32, largest: std::sync::Arc<std::sync::atomic::AtomicU64>) {
+/// Records the peak of a node's resident memory until the task is aborted.
+async fn track_peak_memory(pid: u32, peak_kib: Arc<AtomicU64>) {
     loop {
-        if let Ok(statm) = fs::read_to_string(format!("/proc/{pid}/statm"))
-            && let Some(Ok(pages)) = statm.split(' ').nth(1).map(str::parse::<u64>)
-        {
-            largest.fetch_max(pages * 4, std::sync::atomic::Ordering::Relaxed);
-        }
+        peak_kib.fetch_max(resident_kib(pid), Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -128,40 +119,33 @@ async fn measure_baseline(cluster: &Cluster) -> CanaryStats {
 async fn run_abuse(cluster: &Cluster, at: usize, abuse: &Abuse, port: Port, lasts: Duration, is_busy: bool) -> String {
     let node = &cluster.nodes[at];
     let address = match port {
-        Port::Client => &node.endpoint,
-        Port::Peer => &node.peer_endpoint,
+        Port::Client => node.addresses.client,
+        Port::Peer => node.addresses.peer,
     };
-    let target = Target {
-        port,
-        address: address.parse().expect("a valid address"),
-        lasts,
-    };
+    let target = Target { port, address, lasts };
     let (before, term_before) = (Usage::of(node), term(node).await);
     let canary = Canary::start(cluster).await;
-    let largest = std::sync::Arc::new(std::sync::atomic::AtomicU64::new(0));
-    let following = tokio::spawn(follow_memory(node.pid(), largest.clone()));
-    let began = Instant::now();
+    let peak_kib = Arc::new(AtomicU64::new(0));
+    let tracker = tokio::spawn(track_peak_memory(node.pid(), peak_kib.clone()));
+    let started_at = Instant::now();
     (abuse.run)(target).await;
-    let took = began.elapsed();
-    following.abort();
-    let seen = canary.stop().await;
+    let elapsed = started_at.elapsed();
+    tracker.abort();
+    let stats = canary.stop().await;
 
-    let grown_mib = largest
-        .load(std::sync::atomic::Ordering::Relaxed)
-        .saturating_sub(before.resident_kib)
-        / 1_024;
+    let grown_mib = peak_kib.load(Ordering::Relaxed).saturating_sub(before.resident_kib) / 1_024;
     let lines = Usage::of(node).log_lines - before.log_lines;
-    let per_second = f64::from(u32::try_from(lines).expect("it fits into 32 bits")) / took.as_secs_f64().max(1.0);
+    let per_second = f64::from(u32::try_from(lines).expect("it fits into 32 bits")) / elapsed.as_secs_f64().max(1.0);
     let line = format!(
         "{} ({port:?} port): {:.1} s, {grown_mib} MiB more memory, {per_second:.1} log lines/s; canary: {} calls, {} \
          failed, median {:?}, p99 {:?}, longest {:?}",
         abuse.name,
-        took.as_secs_f64(),
-        seen.calls,
-        seen.failed.len(),
-        seen.median,
-        seen.p99,
-        seen.longest,
+        elapsed.as_secs_f64(),
+        stats.calls,
+        stats.failed.len(),
+        stats.median,
+        stats.p99,
+        stats.longest,
     );
     assert!(
         grown_mib <= abuse.grows_mib,
@@ -191,8 +175,8 @@ async fn run_abuse(cluster: &Cluster, at: usize, abuse: &Abuse, port: Port, last
     }
     // On a busy machine, the canary's latencies and failures prove nothing.
     if !is_busy {
-        assert!(seen.failed.is_empty(), "{line}\n{:#?}", seen.failed);
-        assert!(seen.p99 <= P99_MAX, "{line}");
+        assert!(stats.failed.is_empty(), "{line}\n{:#?}", stats.failed);
+        assert!(stats.p99 <= P99_MAX, "{line}");
         assert_eq!(term(node).await, term_before, "an election: {line}");
     }
     line

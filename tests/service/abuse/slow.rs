@@ -16,7 +16,7 @@ use super::{
         window_update,
     },
 };
-use crate::harness::list_all;
+use crate::support::list_all;
 
 /// The time after which the node must have closed a connection with incomplete headers. Such a connection can't answer
 /// pings.
@@ -187,24 +187,24 @@ async fn unread_renewals(target: Target) {
             .keep_alive(ReceiverStream::new(receive))
             .await
             .expect("the stream opens");
-        let mut taken = 0;
+        let mut count = 0;
         let sending = async {
             let lease_ids: Vec<i64> = (1..=10_000).collect();
             loop {
                 let lease_ids = lease_ids.clone();
-                if send.send(v1::RenewRequest { seq: taken, lease_ids }).await.is_err() {
+                if send.send(v1::RenewRequest { seq: count, lease_ids }).await.is_err() {
                     return;
                 }
-                taken += 1;
+                count += 1;
             }
         };
         // The node stops reading requests while its responses aren't read.
         let _held_up = tokio::time::timeout(target.lasts * 2, sending).await;
-        taken
+        count
     };
-    let taken = join_all((0..8).map(|_| one())).await;
+    let counts = join_all((0..8).map(|_| one())).await;
     assert!(
-        taken.iter().all(|taken| (1..1_000).contains(taken)),
-        "the node read {taken:?} messages"
+        counts.iter().all(|count| (1..1_000).contains(count)),
+        "the node read {counts:?} messages"
     );
 }

@@ -14,19 +14,15 @@ use roster::{
     wire::{
         ApiError, DESCRIPTOR_SET, Reason, WriteOutcome,
         settings::settings_to_proto,
-        v1::{
-            self, GetStateHashRequest, cluster_client::ClusterClient, leases_client::LeasesClient,
-            registry_client::RegistryClient,
-        },
+        v1::{self, cluster_client::ClusterClient, leases_client::LeasesClient, registry_client::RegistryClient},
     },
 };
-use tokio::time::Instant;
 use tonic::{Code, Status, metadata::MetadataMap, transport::Channel};
 
 use self::variants::{Variant, variants};
 use crate::{
-    harness::{Cluster, Node, TIMEOUT, list_all},
-    support::{key, of, put, record, span},
+    harness::processes::{Cluster, Node},
+    support::{key, list_all, of, put, record, span},
 };
 
 /// A lease that exists before each request.
@@ -143,13 +139,13 @@ impl World {
             page_size: 1,
             ..v1::ListNamespacesRequest::default()
         };
-        let answer = self
+        let response = self
             .registry
             .list_namespaces(request)
             .await
             .expect("the list succeeds")
             .into_inner();
-        answer.header.expect("the response has a header").revision
+        response.header.expect("the response has a header").revision
     }
 }
 
@@ -317,11 +313,23 @@ const DEPENDENT_FIELDS: &[(&str, &str)] = &[
 fn is_about(named: &str, changed: &str) -> bool {
     let beside = changed.rsplit_once('.').map_or("", |(parent, _)| parent);
     let top = |path: &str| path.split(['.', '[']).next().unwrap_or_default().to_owned();
-    named == changed
-        || changed.starts_with(named)
-        || (!beside.is_empty() && named.starts_with(beside))
+    is_within(changed, named)
+        || (!beside.is_empty() && is_within(named, beside))
         || (beside.is_empty() && top(named) == top(changed))
         || DEPENDENT_FIELDS.contains(&(changed, named))
+}
+
+/// Returns whether `path` is the field `ancestor` or a part of that field.
+fn is_within(path: &str, ancestor: &str) -> bool {
+    path.strip_prefix(ancestor)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
+}
+
+#[test]
+fn field_paths_are_compared_by_element() {
+    assert!(is_about("instances", "instances[0].key"));
+    assert!(!is_about("id", "identity"));
+    assert!(!is_about("keys.id", "key.id"));
 }
 
 /// Checks the error of a rejected request.
@@ -382,12 +390,12 @@ async fn try_all(world: &mut World, method: &MethodDescriptor) -> Count {
             )
             .await
         };
-        let mut answer = ask(if writes { raw::CALL_TIMEOUT } else { raw::READ_TIMEOUT }).await;
+        let mut response = ask(if writes { raw::CALL_TIMEOUT } else { raw::READ_TIMEOUT }).await;
         // The machine may only have been busy, so repeat reads that failed without details.
-        if !writes && answer.as_ref().is_err_and(|status| status.details().is_empty()) {
-            answer = ask(raw::CALL_TIMEOUT).await;
+        if !writes && response.as_ref().is_err_and(|status| status.details().is_empty()) {
+            response = ask(raw::CALL_TIMEOUT).await;
         }
-        match answer {
+        match response {
             Ok(_) => {
                 assert!(variant.readable, "{path} accepted {} {}", variant.path, variant.what);
                 count.accepted += 1;
@@ -448,51 +456,5 @@ async fn rejected_requests_name_field_and_change_nothing() {
     // A request that fails because of what an earlier one left behind doesn't test anything.
     let met = |count: &Count| count.reasons.get("FENCED").copied().unwrap_or_default();
     assert!(counts.values().map(met).sum::<usize>() < 5, "{counts:?}");
-    check_agreement(&cluster).await;
-}
-
-/// Checks that all nodes are running and have the same state.
-async fn check_agreement(cluster: &Cluster) {
-    let mut clients = Vec::new();
-    for node in &cluster.nodes {
-        clients.push(ClusterClient::connect(node.url()).await.expect("the node is running"));
-    }
-    let mut leases = cluster.nodes[0].leases().await;
-    let until = Instant::now() + TIMEOUT;
-    let seen = loop {
-        let now = clients[0]
-            .get_state_hash(GetStateHashRequest { at_index: 0 })
-            .await
-            .expect("the node returns a hash");
-        let at_index = now.into_inner().applied_index + 20;
-        let asked = clients.iter().cloned().map(|mut client| {
-            tokio::spawn(async move { client.get_state_hash(GetStateHashRequest { at_index }).await })
-        });
-        let mut asked = futures_util::future::join_all(asked);
-        // An idle cluster may append nothing to its log, so grant leases until all nodes have reached the index.
-        let answers = loop {
-            tokio::select! {
-                answers = &mut asked => break answers,
-                granted = leases.grant_lease(v1::GrantLeaseRequest {
-                    lease_id: 0,
-                    ttl: Some(span(Duration::from_secs(1))), ..Default::default()
-                }) => drop(granted.expect("the grant succeeds")),
-            }
-        };
-        let hashes: Result<Vec<_>, Status> = answers
-            .into_iter()
-            .map(|answer| {
-                answer
-                    .expect("the task doesn't panic")
-                    .map(|hash| hash.into_inner().hash)
-            })
-            .collect();
-        match hashes {
-            Ok(hashes) => break hashes,
-            // A node had already passed the index.
-            Err(status) => assert!(Instant::now() < until, "{status:?}"),
-        }
-    };
-    assert!(seen.windows(2).all(|pair| pair[0] == pair[1]), "{seen:?}");
-    assert!(!cluster.logs().contains("panicked at"), "{}", cluster.logs());
+    cluster.assert_equal_states().await;
 }

@@ -8,15 +8,15 @@
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use roster::wire::{
     internal::{self, forward_request},
-    v1::{GetNodeStatusRequest, ListMembersRequest, cluster_client::ClusterClient},
+    v1::{ListMembersRequest, cluster_client::ClusterClient},
 };
 use tonic::{Code, metadata::MetadataMap, transport::Channel};
 
 use super::{
-    check_agreement, dynamic, raw,
+    dynamic, raw,
     variants::{Variant, variants},
 };
-use crate::harness::Cluster;
+use crate::harness::processes::Cluster;
 
 const INTERNAL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 
@@ -129,12 +129,7 @@ fn would_take_effect(variant: &Variant) -> bool {
 async fn terms_and_revisions(cluster: &Cluster) -> Vec<(i64, i64)> {
     let mut seen = Vec::new();
     for node in &cluster.nodes {
-        let mut client = ClusterClient::connect(node.url()).await.expect("the node is running");
-        let status = client
-            .get_node_status(GetNodeStatusRequest {})
-            .await
-            .expect("the node returns its status")
-            .into_inner();
+        let status = node.status().await.expect("the node returns its status");
         let header = status.header.expect("the response has a header");
         seen.push((header.term, header.revision));
     }
@@ -166,7 +161,7 @@ async fn invalid_peer_messages_change_nothing() {
     };
     let before = terms_and_revisions(&cluster).await;
 
-    let channel = Channel::from_shared(format!("http://{}", cluster.nodes[at].peer_endpoint)).expect("a valid URL");
+    let channel = Channel::from_shared(format!("http://{}", cluster.nodes[at].addresses.peer)).expect("a valid URL");
     let channel = channel.connect().await.expect("the peer port accepts connections");
     let pool = DescriptorPool::decode(INTERNAL).expect("build.rs generates a valid descriptor set");
     let peer = pool
@@ -195,7 +190,7 @@ async fn invalid_peer_messages_change_nothing() {
         );
         assert_eq!(is.1, was.1, "the revision has changed\n{}", cluster.logs());
     }
-    check_agreement(&cluster).await;
+    cluster.assert_equal_states().await;
 }
 
 async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallMetadata) {
@@ -217,8 +212,8 @@ async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallM
             .metadata(),
         ];
         for metadata in strangers {
-            let answer = raw::call(channel, path, vec![variant.bytes.clone()], metadata, raw::CALL_TIMEOUT).await;
-            let status = answer.expect_err(&about);
+            let response = raw::call(channel, path, vec![variant.bytes.clone()], metadata, raw::CALL_TIMEOUT).await;
+            let status = response.expect_err(&about);
             let wanted = if variant.readable {
                 Code::FailedPrecondition
             } else {
@@ -228,7 +223,7 @@ async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallM
             check_code(&status, &about);
         }
     }
-    let answer = raw::call(
+    let response = raw::call(
         channel,
         path,
         vec![variant.bytes.clone()],
@@ -236,29 +231,29 @@ async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallM
         raw::CALL_TIMEOUT,
     )
     .await;
-    match answer {
-        Ok(answer) if variant.readable && path.ends_with("/Vote") => {
-            let answer: internal::VoteResponse = prost::Message::decode(answer).expect("a valid response");
-            assert!(!answer.granted, "{about}: {answer:?}");
+    match response {
+        Ok(response) if variant.readable && path.ends_with("/Vote") => {
+            let response: internal::VoteResponse = prost::Message::decode(response).expect("a valid response");
+            assert!(!response.granted, "{about}: {response:?}");
         }
-        Ok(answer) if variant.readable && path.ends_with("/Forward") => {
+        Ok(response) if variant.readable && path.ends_with("/Forward") => {
             use internal::forward_response::Response;
-            let answer: internal::ForwardResponse = prost::Message::decode(answer).expect("a valid response");
+            let response: internal::ForwardResponse = prost::Message::decode(response).expect("a valid response");
             // Followers also answer ConfirmLeader requests.
-            let refused = matches!(
-                answer.response,
+            let rejected = matches!(
+                response.response,
                 Some(Response::Failure(_) | Response::ConfirmedThrough(_)) | None
             );
-            assert!(refused, "a follower acted as the leader: {about}: {answer:?}");
+            assert!(rejected, "a follower acted as the leader: {about}: {response:?}");
         }
         // A stream with an unreadable message may end without a response.
-        Ok(answer) => assert!(variant.readable || answer.is_empty(), "{about}: {answer:?}"),
+        Ok(response) => assert!(variant.readable || response.is_empty(), "{about}: {response:?}"),
         Err(status) => check_code(&status, &about),
     }
     // The connection must still work for the next call.
     let hello = internal::HelloRequest { name: "n2".into() };
     let hello = prost::Message::encode_to_vec(&hello);
-    let answer = raw::call(
+    let response = raw::call(
         channel,
         "/roster.internal.v1.Peer/Hello",
         vec![hello],
@@ -266,7 +261,7 @@ async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallM
         raw::CALL_TIMEOUT,
     )
     .await;
-    answer.unwrap_or_else(|status| panic!("after {about}: {status:?}"));
+    response.unwrap_or_else(|status| panic!("after {about}: {status:?}"));
 }
 
 /// Checks that the error doesn't look like a broken connection.

@@ -12,7 +12,7 @@ use tonic::{
     transport::Channel,
 };
 
-use crate::harness::TIMEOUT;
+use crate::harness::processes::TIMEOUT;
 
 /// The timeout of a call.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -76,8 +76,8 @@ pub(crate) async fn call(
     request.set_timeout(timeout);
     let path = method.parse().expect("a valid path");
     let first = async {
-        let mut answers = grpc.streaming(request, path, Raw).await?.into_inner();
-        answers.message().await
+        let mut responses = grpc.streaming(request, path, Raw).await?.into_inner();
+        responses.message().await
     };
     let first = tokio::time::timeout(TIMEOUT, first).await;
     let first = first.unwrap_or_else(|_elapsed| panic!("no response from {method} within {TIMEOUT:?}"));

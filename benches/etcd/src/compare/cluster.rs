@@ -1,10 +1,10 @@
 //! Clusters of three real Roster or etcd nodes.
 
 use std::{
-    fs::{self, OpenOptions},
-    net::TcpListener,
+    fs,
+    net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
-    process::{Command, Stdio},
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -13,7 +13,10 @@ use etcd_client::Client;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process, waitpid};
 use serde_json::{Value, json};
 
-use crate::problem::{Problem, While as _};
+use crate::{
+    harness::{self, Addresses},
+    problem::{Problem, While as _},
+};
 
 const NODES: usize = 3;
 /// The maximum time until a cluster serves requests.
@@ -69,56 +72,26 @@ impl Cluster {
         options: &[&str],
     ) -> Result<Self, Problem> {
         fs::create_dir_all(&folder).when(folder.display())?;
-        let ports = free_ports(2 * NODES)?;
-        let (clients, peers) = ports.split_at(NODES);
-        let initial = |scheme: &str| {
-            let each = peers.iter().enumerate();
-            let each: Vec<String> = each
-                .map(|(at, port)| format!("n{}={scheme}127.0.0.1:{port}", at + 1))
-                .collect();
-            each.join(",")
-        };
+        let addresses = free_addresses(2 * NODES)?;
+        let addresses = (0..NODES).map(|index| Addresses::direct(addresses[index], addresses[NODES + index]));
+        let members = harness::Node::cluster(&folder, addresses);
         let mut cluster = Self {
             kind,
-            folder: folder.clone(),
+            folder,
             nodes: Vec::new(),
         };
-        for at in 0..NODES {
-            let name = format!("n{}", at + 1);
-            let data = folder.join(&name).display().to_string();
-            let (client, peer) = (format!("127.0.0.1:{}", clients[at]), format!("127.0.0.1:{}", peers[at]));
-            let binary = binary.display().to_string();
-            let mut command: Vec<String> = match kind {
-                Kind::Roster => vec![
-                    binary,
-                    "server".into(),
-                    format!("--name={name}"),
-                    format!("--data-dir={data}"),
-                    format!("--client-addr={client}"),
-                    format!("--peer-addr={peer}"),
-                    format!("--initial-cluster={}", initial("")),
-                ],
-                Kind::Etcd => vec![
-                    binary,
-                    format!("--name={name}"),
-                    format!("--data-dir={data}"),
-                    format!("--listen-client-urls=http://{client}"),
-                    format!("--advertise-client-urls=http://{client}"),
-                    format!("--listen-peer-urls=http://{peer}"),
-                    format!("--initial-advertise-peer-urls=http://{peer}"),
-                    format!("--initial-cluster={}", initial("http://")),
-                    "--initial-cluster-state=new".into(),
-                    "--log-level=warn".into(),
-                ],
-            };
+        for member in &members {
+            let mut command = vec![binary.display().to_string()];
+            command.extend(match kind {
+                Kind::Roster => member.arguments(),
+                Kind::Etcd => etcd_arguments(member, &members),
+            });
             command.extend(options.iter().map(|&option| option.to_owned()));
-            let log = folder.join(format!("{name}.log"));
-            let pid = spawn(&command, &log)?;
             cluster.nodes.push(Node {
+                pid: spawn(&command, &member.log_path)?,
                 command,
-                log,
-                client,
-                pid,
+                log: member.log_path.clone(),
+                client: member.addresses.client.to_string(),
             });
         }
         cluster.write()?;
@@ -193,11 +166,11 @@ impl Cluster {
                 client.list_namespaces(Default::default()).await?;
             }
             Kind::Etcd => {
-                let asking = async {
+                let request = async {
                     let mut client = Client::connect([&node.client], None).await?;
                     client.get("a", None).await
                 };
-                tokio::time::timeout(limit, asking).await??;
+                tokio::time::timeout(limit, request).await??;
             }
         }
         Ok(())
@@ -214,16 +187,16 @@ impl Cluster {
         for node in &self.nodes[chosen.clone()] {
             kill(node.pid, Signal::KILL)?;
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         for node in &mut self.nodes[chosen.clone()] {
             node.pid = spawn(&node.command, &node.log)?;
         }
         for node in &self.nodes[chosen] {
             self.wait_for(node).await?;
         }
-        let took = began.elapsed();
+        let elapsed = started_at.elapsed();
         self.write()?;
-        Ok(took)
+        Ok(elapsed)
     }
 
     /// Kills a follower without restarting it, and returns its index.
@@ -346,18 +319,33 @@ impl KillAndRestartArgs {
     }
 }
 
+/// Returns the arguments with which etcd runs `node` as one of `members`.
+fn etcd_arguments(node: &harness::Node, members: &[harness::Node]) -> Vec<String> {
+    let Addresses { client, peer, .. } = node.addresses;
+    let initial_cluster: Vec<_> = members
+        .iter()
+        .map(|member| format!("{}=http://{}", member.name, member.addresses.peer))
+        .collect();
+    vec![
+        format!("--name={}", node.name),
+        format!("--data-dir={}", node.data_dir.display()),
+        format!("--listen-client-urls=http://{client}"),
+        format!("--advertise-client-urls=http://{client}"),
+        format!("--listen-peer-urls=http://{peer}"),
+        format!("--initial-advertise-peer-urls=http://{peer}"),
+        format!("--initial-cluster={}", initial_cluster.join(",")),
+        "--initial-cluster-state=new".into(),
+        "--log-level=warn".into(),
+    ]
+}
+
 /// Starts a process whose output is appended to a file.
 fn spawn(command: &[String], log: &Path) -> Result<u32, Problem> {
-    let log_file = OpenOptions::new().append(true).create(true).open(log);
-    let log_file = log_file.when(log.display())?;
-    let (program, words) = command.split_first().ok_or_else(|| Problem("no command".into()))?;
-    let child = Command::new(program)
-        .args(words)
-        .stdin(Stdio::null())
-        .stdout(log_file.try_clone()?)
-        .stderr(log_file)
-        .spawn()
-        .when(program)?;
+    let output = harness::open_log(log).when(log.display())?;
+    let (program, arguments) = command.split_first().ok_or_else(|| Problem("no command".into()))?;
+    let mut command = Command::new(program);
+    command.args(arguments);
+    let child = harness::spawn(command, output.into()).when(program)?;
     // Only the process id is kept, because another process may kill the node and restart it.
     Ok(child.id())
 }
@@ -393,16 +381,19 @@ fn is_zombie(pid: u32) -> bool {
     state == Some(true) && threads <= 1
 }
 
-/// Returns free ports on the loopback interface. They are below the range that the kernel uses for outgoing
+/// Returns free loopback addresses. Their ports are below the range that the kernel uses for outgoing
 /// connections, so that a restarted node finds its ports free.
-fn free_ports(count: usize) -> Result<Vec<u16>, Problem> {
+fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, Problem> {
     let from = 15_000 + u16::try_from(std::process::id() % 10_000)?;
-    let free = (from..32_000).filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-    let ports: Vec<u16> = free.take(count).collect();
-    if ports.len() < count {
+    let addresses: Vec<_> = (from..32_000)
+        .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
+        .filter(|address| TcpListener::bind(address).is_ok())
+        .take(count)
+        .collect();
+    if addresses.len() < count {
         return Err(Problem("not enough free ports".into()));
     }
-    Ok(ports)
+    Ok(addresses)
 }
 
 fn size(path: &Path) -> u64 {

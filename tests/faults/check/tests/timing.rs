@@ -4,7 +4,7 @@
 use super::generate::generate;
 use crate::{
     check::{CheckOptions, check},
-    history::{Answer, Fault, HeldPeriod, History, Reply, Request, RunNanos, Sample, StepKind},
+    history::{Answer, ClientImpact, Fault, HeldPeriod, History, Reply, Request, RunNanos, Sample, StepKind},
     replay::{LogReplay, ReplayOptions},
 };
 
@@ -33,20 +33,21 @@ fn fault(kind: &str, node: &str, from: RunNanos, until: RunNanos) -> Fault {
         majority_left: true,
         from,
         until: Some(until),
+        client_impact: Default::default(),
         details: String::new(),
     }
 }
 
-/// Returns a history in which one call took `took`, with the node that was called and the time at which the call was
+/// Returns a history in which one call took `elapsed`, with the node that was called and the time at which the call was
 /// sent.
-fn slow_call(which: fn(&Request) -> bool, took: RunNanos) -> (History, String, RunNanos) {
+fn slow_call(which: fn(&Request) -> bool, elapsed: RunNanos) -> (History, String, RunNanos) {
     let mut history = generate(3, TURNS);
     let call = history.calls.iter_mut().find(|call| {
         let unknown = matches!(call.answer, Answer::Unknown { .. });
         unknown && call.node.is_some() && which(&call.request)
     });
     let call = call.unwrap();
-    call.ended = call.sent + took;
+    call.ended = call.sent + elapsed;
     let (node, sent) = (call.node.clone().unwrap(), call.sent);
     (history, node, sent)
 }
@@ -58,6 +59,8 @@ fn slow_response_of_reachable_node_is_reported() {
     // A node that is cut off from its peers can still respond, but not one that was killed.
     history.faults = vec![fault("partition", &node, sent, sent + 8 * S)];
     assert_eq!(rejecting_checkers(&history), ["A2"]);
+    history.faults[0].client_impact = ClientImpact::Isolated;
+    assert_eq!(rejecting_checkers(&history), NONE);
     history.faults = vec![fault("kill", &node, sent, sent + 8 * S)];
     assert_eq!(rejecting_checkers(&history), NONE);
     assert_eq!(rejecting_checkers(&slow_call(is_register, 5 * S).0), NONE);

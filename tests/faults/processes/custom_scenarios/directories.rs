@@ -35,18 +35,18 @@ pub(crate) async fn wiped(test: &mut TestRun) -> io::Result<()> {
     for (node, data) in [(wiped, &data), (other, &other_data)] {
         let _gone = fs::remove_dir_all(data);
         test.cluster.start(node)?;
-        test.cluster.servers[node].may_end = true;
+        test.cluster.servers[node].may_exit = true;
     }
     test.wait(Duration::from_secs(8)).await;
     for (node, before) in [wiped, other].into_iter().zip(before) {
         let server = &mut test.cluster.servers[node];
-        let said = server.log_since(before);
-        if server.ended().is_none() && said.contains("serving") {
-            let description = format!("{} serves without its data: {said}", server.name);
+        let output = server.log_since(before);
+        if server.exit_status().is_none() && output.contains("serving") {
+            let description = format!("{} serves without its data: {output}", server.name);
             test.findings.violation("no-second-cluster", description);
         }
         test.cluster.kill(&[node]);
-        test.cluster.servers[node].may_end = false;
+        test.cluster.servers[node].may_exit = false;
     }
     for (data, kept) in [(&data, &kept), (&other_data, &other_kept)] {
         let _gone = fs::remove_dir_all(data);
@@ -110,12 +110,7 @@ pub(crate) async fn rolled_back(test: &mut TestRun) -> io::Result<()> {
         let fault = kill(test, "roll_back", &[node]).await;
         fs::rename(&data, &present)?;
         fs::rename(&old, &data)?;
-        let logs: Vec<u64> = test
-            .cluster
-            .servers
-            .iter()
-            .map(super::super::server::Server::log_bytes)
-            .collect();
+        let logs: Vec<u64> = test.cluster.servers.iter().map(|server| server.log_bytes()).collect();
         let ended = start_and_wait(test, node, &data).await?;
         // Only a node that has been leader knows what others acknowledged, and it needs time to detect the loss.
         test.wait(Duration::from_secs(4)).await;
@@ -135,12 +130,12 @@ pub(crate) async fn rolled_back(test: &mut TestRun) -> io::Result<()> {
         let name = &test.cluster.servers[node].name;
         match (ended, noticed) {
             (None, true) => print_detail("the node is quarantined"),
-            (Some(said), true) => print_detail(said.lines().last().unwrap_or_default()),
+            (Some(output), true) => print_detail(output.lines().last().unwrap_or_default()),
             // If the node exited, that may have had another reason.
             (ended, false) => {
                 let description = format!(
                     "{name} restarted without log records that it had acknowledged, and no node reported it; {}",
-                    ended.map_or("it is running".to_owned(), |said| format!("it exited: {said}"))
+                    ended.map_or("it is running".to_owned(), |output| format!("it exited: {output}"))
                 );
                 test.findings.violation("rolled-back-is-noticed", description);
             }
@@ -151,7 +146,7 @@ pub(crate) async fn rolled_back(test: &mut TestRun) -> io::Result<()> {
         test.cluster.start(node)?;
         // A quarantine lasts until the leader changes.
         let (leader, ..) = followers(test).await;
-        test.cluster.stop(leader);
+        test.stop_node(leader);
         test.cluster.start(leader)?;
         end_fault_when_ready(test, node, fault).await;
         test.wait(PAUSE).await;
@@ -160,9 +155,9 @@ pub(crate) async fn rolled_back(test: &mut TestRun) -> io::Result<()> {
 }
 
 async fn end_fault_when_ready(test: &mut TestRun, node: usize, fault: super::OpenFault) {
-    if let Err(why) = test.cluster.wait_ready(&[node], Duration::from_secs(60)).await {
+    if let Err(reason) = test.cluster.wait_ready(&[node], Duration::from_secs(60)).await {
         test.findings
-            .violation("node-comes-back", format!("with its current data: {why}"));
+            .violation("node-comes-back", format!("with its current data: {reason}"));
     }
     test.end_fault(fault);
 }

@@ -47,8 +47,8 @@ async fn restore(test: &mut TestRun, nodes: &[usize], fault: OpenFault) -> io::R
         test.cluster.start(node)?;
     }
     test.note_restored_majority(before);
-    if let Err(why) = test.cluster.wait_ready(nodes, Duration::from_secs(60)).await {
-        test.findings.violation("node-comes-back", why);
+    if let Err(reason) = test.cluster.wait_ready(nodes, Duration::from_secs(60)).await {
+        test.findings.violation("node-comes-back", reason);
     }
     test.end_fault(fault);
     Ok(())
@@ -69,25 +69,25 @@ async fn expect_refusal(
     node: usize,
     data: &Path,
     words: &[&str],
-    why: &str,
+    reason: &str,
 ) -> io::Result<Option<String>> {
     let ended = start_and_wait(test, node, data).await?;
     let name = test.cluster.servers[node].name.clone();
     match ended {
-        Some(said) => {
-            let line = said
+        Some(output) => {
+            let line = output
                 .lines()
                 .rev()
                 .find(|line| words.iter().any(|word| line.contains(word)));
             if line.is_none() {
-                let description = format!("{name}, {why}, exited without naming the cause: {said}");
+                let description = format!("{name}, {reason}, exited without naming the cause: {output}");
                 test.findings.violation("refused-with-the-cause", description);
             }
             Ok(line.map(str::to_owned))
         }
         None => {
             test.findings
-                .violation("refused", format!("{name}, {why}, serves requests"));
+                .violation("refused", format!("{name}, {reason}, serves requests"));
             Ok(None)
         }
     }
@@ -99,26 +99,26 @@ async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Res
     let server = &mut test.cluster.servers[node];
     let before = server.log_bytes();
     let pid = server.start_on(&launch, data)?;
-    server.may_end = true;
+    server.may_exit = true;
     test.cluster.network.set_pid(node, Some(pid));
     let until = tokio::time::Instant::now() + REFUSED_WITHIN;
     while tokio::time::Instant::now() < until {
         let server = &mut test.cluster.servers[node];
-        if let Some(status) = server.ended() {
-            let said = server.log_since(before);
-            if status.success() || said.contains("panicked at") {
-                let description = format!("{} ended with {status} instead of an error: {said}", server.name);
+        if let Some(status) = server.exit_status() {
+            let output = server.log_since(before);
+            if status.success() || output.contains("panicked at") {
+                let description = format!("{} exited with {status} instead of an error: {output}", server.name);
                 test.findings.violation("refused-with-an-error", description);
             }
             test.cluster.kill(&[node]);
-            return Ok(Some(said));
+            return Ok(Some(output));
         }
         if test.cluster.status(node).await.is_some() {
             break;
         }
         test.wait(Duration::from_millis(100)).await;
     }
-    test.cluster.servers[node].may_end = false;
+    test.cluster.servers[node].may_exit = false;
     Ok(None)
 }
 

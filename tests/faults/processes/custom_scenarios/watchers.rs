@@ -21,17 +21,12 @@ const OPEN_MAX: Duration = Duration::from_secs(5);
 /// Opens watches that are never read while many records change. The memory of each node must stay below its limit. The
 /// checkers verify that the other clients are served.
 pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
-    let before: Vec<u64> = test
-        .cluster
-        .servers
-        .iter()
-        .map(super::super::server::Server::resident_kb)
-        .collect();
+    let before: Vec<u64> = test.cluster.servers.iter().map(|server| server.resident_kb()).collect();
     let from = test.recorder.now();
     // The streams are kept but never read. Their flow-control window is small, so that pending data stay in the node.
     let mut stalled = Vec::new();
     for node in test.cluster.all() {
-        let address = test.cluster.servers[node].client_address;
+        let address = test.cluster.servers[node].addresses.client;
         for _ in 0..WATCHERS / ON_ONE_CONNECTION {
             let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(io::Error::other)?;
             let endpoint = endpoint.initial_stream_window_size(1_024);
@@ -41,11 +36,11 @@ pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
                     scope: Some(Scope::AllServices(true)),
                     ..Selector::default()
                 };
-                let asked = WatchRequest {
+                let request = WatchRequest {
                     selector: Some(everything),
                     ..WatchRequest::default()
                 };
-                match tokio::time::timeout(OPEN_MAX, client.clone().watch(asked)).await {
+                match tokio::time::timeout(OPEN_MAX, client.clone().watch(request)).await {
                     Ok(Ok(stream)) => stalled.push(stream),
                     Ok(Err(status)) => return Err(io::Error::other(status)),
                     Err(_elapsed) => return Err(io::Error::other("a watch was not opened within 5 s")),
@@ -58,11 +53,7 @@ pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
     let until = Instant::now() + STALLED_FOR;
     while Instant::now() < until {
         test.wait(Duration::from_millis(250)).await;
-        let used = test
-            .cluster
-            .servers
-            .iter()
-            .map(super::super::server::Server::resident_kb);
+        let used = test.cluster.servers.iter().map(|server| server.resident_kb());
         most = used.max().unwrap_or_default().max(most);
     }
     let before = before.into_iter().max().unwrap_or_default();

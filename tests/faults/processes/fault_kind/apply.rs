@@ -8,7 +8,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{ChangedLink, FaultKind};
 use crate::{
-    links::HalfConnection,
     processes::{
         disk::Ballast,
         network::{End, Flow, Links, Pass},
@@ -87,8 +86,8 @@ pub(super) fn inject(
         FaultKind::PowerCut(_) => {
             if let Some(without) = nodes.iter().find(|node| !cluster.servers[**node].disk.is_image()) {
                 let name = &cluster.servers[*without].name;
-                let lacks = format!("{name} has no disk image");
-                return Err(io::Error::new(io::ErrorKind::Unsupported, lacks));
+                let unsupported = format!("{name} has no disk image");
+                return Err(io::Error::new(io::ErrorKind::Unsupported, unsupported));
             }
             cluster.kill(nodes);
             for &node in nodes {
@@ -97,11 +96,7 @@ pub(super) fn inject(
         }
         FaultKind::Stop(_) => {
             for &node in nodes {
-                if !cluster.stop(node) {
-                    let server = &cluster.servers[node];
-                    let description = format!("{} did not stop cleanly: {}", server.name, server.log_tail());
-                    test.findings.violation("stops-in-order", description);
-                }
+                test.stop_node(node);
             }
         }
         _ => {
@@ -120,12 +115,12 @@ fn inject_into_node(test: &mut TestRun, fault: FaultKind, node: usize) -> io::Re
         FaultKind::Freeze(_) => {
             server.disk.freeze()?;
             // A node exits if its disk is blocked for 10 s.
-            server.may_end = true;
+            server.may_exit = true;
         }
         FaultKind::SlowSync { delay_ms, .. } => server.trace_syncs(&format!("delay_enter={}", delay_ms * 1_000))?,
         FaultKind::SyncError(_) => {
             server.trace_syncs("error=EIO")?;
-            server.may_end = true;
+            server.may_exit = true;
         }
         FaultKind::Full { leave_mib, .. } => {
             if leave_mib == 0 {
@@ -185,29 +180,16 @@ async fn flap(links: Links, shaped: Vec<ChangedLink>, mut chance: StdRng) {
     }
 }
 
-/// One direction of a connection that is blocked until this value is dropped.
-struct Delayed(Links, HalfConnection<End>);
-
-impl Delayed {
-    fn begin(links: &Links, half: HalfConnection<End>) -> Self {
-        links.set_own_flow(&half, Some(Flow::held_in_pieces()));
-        Self(links.clone(), half)
-    }
-}
-
-impl Drop for Delayed {
-    fn drop(&mut self) {
-        self.0.set_own_flow(&self.1, None);
-    }
-}
-
 async fn delay_connections(links: Links, peers: bool, mut chance: StdRng) {
     loop {
         let between_peers = |from: &End, to: &End| matches!((from, to), (End::Node(_), End::Node(_)));
         let mut halves = links.half_connections(|from, to| between_peers(from, to) == peers);
         halves.shuffle(&mut chance);
         let some = halves.len().div_ceil(DELAYED_ONE_OF);
-        let delayed: Vec<Delayed> = halves.drain(..some).map(|half| Delayed::begin(&links, half)).collect();
+        let delayed: Vec<_> = halves
+            .drain(..some)
+            .map(|half| links.override_flow(half, Flow::held_in_pieces()))
+            .collect();
         tokio::time::sleep(chance.random_range(LATE)).await;
         drop(delayed);
         tokio::time::sleep(about(BETWEEN_DELAYS, &mut chance)).await;
@@ -232,13 +214,13 @@ async fn fill_up(disks: Vec<Ballast>) {
 }
 
 async fn deliver_stragglers(links: Links, node: End, others: Vec<End>, mut chance: StdRng) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let mut stragglers = Stragglers::begin(&links, &node, &others, &mut chance);
     while let Some(at) = stragglers.next_at() {
-        tokio::time::sleep_until(began + at).await;
-        stragglers.advance(began.elapsed());
+        tokio::time::sleep_until(started_at + at).await;
+        stragglers.advance(started_at.elapsed());
     }
-    tokio::time::sleep_until(began + stragglers::DURATION).await;
+    tokio::time::sleep_until(started_at + stragglers::DURATION).await;
 }
 
 async fn reset(links: Links, touched: Vec<(End, End)>, every: Duration, mut chance: StdRng) {
@@ -250,7 +232,7 @@ async fn reset(links: Links, touched: Vec<(End, End)>, every: Duration, mut chan
     }
 }
 
-/// Returns a random duration between 50 % and 150 % of `span`.
-fn about(span: Duration, chance: &mut StdRng) -> Duration {
-    span.mul_f64(chance.random_range(0.5..1.5))
+/// Returns a random duration between 50 % and 150 % of `duration`.
+fn about(duration: Duration, chance: &mut StdRng) -> Duration {
+    duration.mul_f64(chance.random_range(0.5..1.5))
 }

@@ -202,7 +202,7 @@ pub(crate) enum InjectionResult {
 
 /// An active fault. [`Self::revert`] reverts it.
 pub(crate) struct ActiveFault {
-    harm: FaultKind,
+    fault_kind: FaultKind,
     nodes: Vec<usize>,
     /// The number with which the changes to links can be reverted.
     shape: u64,
@@ -238,12 +238,12 @@ impl ActiveFault {
                     | FaultKind::Resets { peers: true, .. }
             )
         };
-        (alternates(self.harm) && changes_links(other)) || (changes_links(self.harm) && alternates(other))
+        (alternates(self.fault_kind) && changes_links(other)) || (changes_links(self.fault_kind) && alternates(other))
     }
 
     /// Returns the fault.
     pub(crate) fn fault_kind(&self) -> FaultKind {
-        self.harm
+        self.fault_kind
     }
 
     /// Waits for a leader and for nodes that the fault can hit, and injects it.
@@ -314,8 +314,11 @@ impl ActiveFault {
             &nodes
         };
         let fault = test.fault(kind, hit, hit_leader, holds_since, fault_kind.to_string());
+        if matches!(fault_kind, FaultKind::Isolate { clients: true, .. }) {
+            test.mark_clients_isolated(&fault);
+        }
         Ok(InjectionResult::ActiveFault(Self {
-            harm: fault_kind,
+            fault_kind,
             nodes,
             shape,
             fault,
@@ -325,16 +328,20 @@ impl ActiveFault {
         }))
     }
 
-    /// Reverts the fault, and waits until the nodes that it ended have restarted.
+    /// Reverts the fault, and waits until the nodes that it killed have restarted.
     pub(crate) async fn revert(mut self, test: &mut TestRun) -> io::Result<()> {
         drop(self._task.take());
         self.check_full_disk(test).await;
         self.check_unread_log(test).await;
         let before = test.recorder.now();
         test.restore_links(self.shape);
-        let held: &[usize] = if self.harm.excludes_others() { &self.nodes } else { &[] };
+        let held: &[usize] = if self.fault_kind.excludes_others() {
+            &self.nodes
+        } else {
+            &[]
+        };
         for &node in held {
-            match self.harm {
+            match self.fault_kind {
                 FaultKind::SlowSync { .. } => self.check_slow_sync(test, node),
                 FaultKind::SyncError(_) => self.check_failed_sync(test, node),
                 _ => {}
@@ -342,7 +349,7 @@ impl ActiveFault {
         }
         // Revert it on all nodes before doing anything else, because there may be a majority as soon as the first one
         // works.
-        apply::revert(test, self.harm, held)?;
+        apply::revert(test, self.fault_kind, held)?;
         test.note_restored_majority(before);
         let mut started = Vec::new();
         for &node in held {
@@ -357,7 +364,7 @@ impl ActiveFault {
                 let description = format!(
                     "{} did not answer after {}: {}",
                     server.name,
-                    self.harm,
+                    self.fault_kind,
                     server.log_tail()
                 );
                 test.findings.violation("node-comes-back", description);
@@ -370,11 +377,11 @@ impl ActiveFault {
     /// Restarts the node if it has ended, and returns whether that was so.
     fn start_again(&self, test: &mut TestRun, node: usize) -> io::Result<bool> {
         let server = &mut test.cluster.servers[node];
-        if matches!(self.harm, FaultKind::Freeze(_)) {
+        if matches!(self.fault_kind, FaultKind::Freeze(_)) {
             // A node that wants to exit can't do so while its writes are blocked.
-            server.wait_ended(AFTER_THAWING);
+            server.wait_for_exit(AFTER_THAWING);
         }
-        server.may_end = false;
+        server.may_exit = false;
         if server.is_running() {
             return Ok(false);
         }

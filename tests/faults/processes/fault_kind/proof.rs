@@ -32,19 +32,19 @@ impl ActiveFault {
     /// Checks that at least one sync failed, and that the node then exited with an error.
     pub(super) fn check_failed_sync(&self, test: &mut TestRun, node: usize) {
         let server = &mut test.cluster.servers[node];
-        let ended = server.wait_ended(SYNC_ERROR_MAX);
+        let ended = server.wait_for_exit(SYNC_ERROR_MAX);
         // strace's output is complete after it has ended.
         server.untrace();
-        let (met, name, said) = (server.injection_had_effect(), server.name.clone(), server.log_tail());
+        let (met, name, output) = (server.injection_had_effect(), server.name.clone(), server.log_tail());
         test.cluster.kill(&[node]);
         let told = match (met, ended) {
-            (true, None) => format!("{name} kept running after a failed fsync: {said}"),
+            (true, None) => format!("{name} kept running after a failed fsync: {output}"),
             (true, Some(status)) if status.success() => {
-                format!("{name} reported success ({status}) after a failed fsync: {said}")
+                format!("{name} reported success ({status}) after a failed fsync: {output}")
             }
             (true, Some(_)) => return,
             (false, Some(status)) => {
-                format!("{name} exited ({status}) although no fsync had failed: {said}")
+                format!("{name} exited ({status}) although no fsync had failed: {output}")
             }
             (false, None) => {
                 test.discard_fault(&self.fault, "the node synced nothing during the fault");
@@ -65,7 +65,7 @@ impl ActiveFault {
 
     /// Checks that the nodes drop log lines. Otherwise, the pipe wasn't full.
     pub(super) async fn check_unread_log(&self, test: &mut TestRun) {
-        if !matches!(self.harm, FaultKind::Unread(_)) {
+        if !matches!(self.fault_kind, FaultKind::Unread(_)) {
             return;
         }
         for &node in &self.nodes {
@@ -86,7 +86,7 @@ impl ActiveFault {
     /// If too few nodes for a quorum have free space, registrations must be rejected, while renewals and removals still
     /// work. Otherwise, all calls must work.
     pub(super) async fn check_full_disk(&self, test: &mut TestRun) {
-        let full_after = match self.harm {
+        let full_after = match self.fault_kind {
             FaultKind::Full { .. } => NOTICED_WITHIN,
             FaultKind::FillUp(_) => FILLED_WITHIN + NOTICED_WITHIN,
             _ => return,
@@ -99,8 +99,8 @@ impl ActiveFault {
             let server = &test.cluster.servers[node];
             // A node logs this only when the state changes, and it may not have noticed that an earlier full disk was
             // emptied.
-            let said = server.log_since(0);
-            if said.rfind(LOW_SPACE) <= said.rfind(ENOUGH_AGAIN) {
+            let output = server.log();
+            if output.rfind(LOW_SPACE) <= output.rfind(ENOUGH_AGAIN) {
                 let description = format!(
                     "{} did not report within {held:?} that its disk is full: {}",
                     server.name,
@@ -115,7 +115,7 @@ impl ActiveFault {
         let with_room = test.cluster.servers.len() - self.nodes.len();
         let quorum_is_full = with_room < test.cluster.quorum();
         let noticed = self.from + u64::try_from(full_after.as_nanos()).unwrap_or(u64::MAX);
-        let (refused, taken) = test.recorder.with_history(|history| {
+        let (rejected, accepted) = test.recorder.with_history(|history| {
             (
                 history.calls.iter().any(|call| is_refused(call, noticed)),
                 history
@@ -124,20 +124,20 @@ impl ActiveFault {
                     .any(|call| shows_progress(call, noticed, quorum_is_full)),
             )
         });
-        if quorum_is_full && !refused {
+        if quorum_is_full && !rejected {
             let description = format!(
                 "{}: no registration was rejected, although no quorum has free disk space",
-                self.harm
+                self.fault_kind
             );
             test.findings.violation("full-disk-refuses-registrations", description);
         }
-        if !taken {
+        if !accepted {
             let what = if quorum_is_full {
                 "renewal or removal"
             } else {
                 "registration"
             };
-            let description = format!("{}: no {what} succeeded for {:?}", self.harm, held - full_after);
+            let description = format!("{}: no {what} succeeded for {:?}", self.fault_kind, held - full_after);
             test.findings.violation("full-disk-keeps-serving", description);
         }
     }
@@ -158,10 +158,10 @@ fn shows_progress(call: &Call, from: RunNanos, no_room: bool) -> bool {
         matches!(call.request, Request::Register { .. })
     };
     // The response to a renewal may say that it had no effect.
-    let taken = if renews {
+    let accepted = if renews {
         has_renewed(&call.answer)
     } else {
         matches!(call.answer, Answer::Done { .. })
     };
-    fits && taken && call.sent >= from
+    fits && accepted && call.sent >= from
 }

@@ -134,7 +134,7 @@ mod tests {
                     });
                 }
             });
-            let address = crate::loopback::free_address();
+            let address = crate::harness::loopback::free_address();
             let mut network = Network::new();
             network.add(Some(CLIENT), 0, address, upstream).await.unwrap();
             let stream = TcpStream::connect(address).await.unwrap();
@@ -192,11 +192,11 @@ mod tests {
         let mut other = TcpStream::connect(late.address).await.unwrap();
         let halves = late.network.links().half_connections(|from, _| *from == CLIENT);
         let half = halves.iter().find(|half| half.number == number).unwrap();
-        late.network.links().set_own_flow(half, Some(Flow::held_in_pieces()));
+        let guard = late.network.links().override_flow(half.clone(), Flow::held_in_pieces());
         assert_eq!(late.ask(2).await, None);
         other.write_all(&[3]).await.unwrap();
         assert_eq!(timeout(TIMEOUT, other.read_u8()).await.unwrap().unwrap(), 3);
-        late.network.links().set_own_flow(half, None);
+        drop(guard);
         assert_eq!(late.answer().await, 2);
     }
 
@@ -234,19 +234,23 @@ mod tests {
         for link in [(CLIENT, NODE), (NODE, CLIENT)] {
             echo.network.links().change(link, |flow| flow.delay = delay);
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         assert_eq!(echo.ask(5).await, Some(5));
-        assert!(began.elapsed() >= 2 * delay);
+        assert!(started_at.elapsed() >= 2 * delay);
 
         echo.network.links().heal();
         echo.network
             .links()
             .change((CLIENT, NODE), |flow| flow.bytes_per_s = Some(1_000));
-        let began = Instant::now();
+        let started_at = Instant::now();
         echo.stream.write_all(&[6; 200]).await.unwrap();
         let mut all = [0; 200];
         echo.stream.read_exact(&mut all).await.unwrap();
-        assert!(began.elapsed() >= Duration::from_millis(150), "{:?}", began.elapsed());
+        assert!(
+            started_at.elapsed() >= Duration::from_millis(150),
+            "{:?}",
+            started_at.elapsed()
+        );
         assert_eq!(all, [6; 200]);
     }
 }

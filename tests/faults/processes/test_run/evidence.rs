@@ -8,7 +8,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{POLL_INTERVAL, TIMEOUT, TestRun};
 use crate::{
-    history::{Event, Fault, NodeHash},
+    history::{Event, Fault, NodeHash, hex},
     processes::{committed_log, shell},
     traffic,
 };
@@ -27,12 +27,12 @@ impl TestRun {
             let mut client = ClusterClient::new(channel);
             loop {
                 let (sent, life) = (recorder.now(), starts.load(Ordering::Relaxed));
-                let answer = timeout(SAMPLE_MAX, client.get_node_status(GetNodeStatusRequest {})).await;
+                let response = timeout(SAMPLE_MAX, client.get_node_status(GetNodeStatusRequest {})).await;
                 // A response that spans a restart may come from either process.
-                if let Ok(Ok(answer)) = answer
+                if let Ok(Ok(response)) = response
                     && starts.load(Ordering::Relaxed) == life
                 {
-                    let status = answer.into_inner();
+                    let status = response.into_inner();
                     let sample = traffic::node_sample(&name, (sent, recorder.now()), status, life.saturating_sub(1));
                     recorder.record(Event::Sample(sample));
                 }
@@ -48,7 +48,9 @@ impl TestRun {
                 .split_whitespace()
                 .next()
                 .and_then(|at| humantime::parse_rfc3339(at).ok());
-            let since = at.and_then(|at| at.duration_since(self.began).ok()).unwrap_or_default();
+            let since = at
+                .and_then(|at| at.duration_since(self.started_at).ok())
+                .unwrap_or_default();
             let at = u64::try_from(since.as_nanos())
                 .unwrap_or(u64::MAX)
                 .min(self.recorder.now());
@@ -59,6 +61,7 @@ impl TestRun {
                 majority_left: true,
                 from: at,
                 until: Some(at),
+                client_impact: Default::default(),
                 details: String::new(),
             }));
         }
@@ -90,11 +93,11 @@ impl TestRun {
                         node: server.name.clone(),
                         applied_index: hash.applied_index.cast_unsigned(),
                         revision: hash.header.as_ref().map_or(0, |header| header.revision),
-                        hash: committed_log::hex(&hash.hash),
+                        hash: hex(&hash.hash),
                     }));
                 }
             }
-            Err(why) => self.findings.violation("state-hashes", why),
+            Err(reason) => self.findings.violation("state-hashes", reason),
         }
         self.archive().await?;
         Ok(())
@@ -109,11 +112,7 @@ impl TestRun {
             return Ok(());
         };
         for node in self.cluster.all() {
-            if !self.cluster.stop(node) {
-                let server = &self.cluster.servers[node];
-                let description = format!("{} did not stop cleanly: {}", server.name, server.log_tail());
-                self.findings.violation("stops-in-order", description);
-            }
+            self.stop_node(node);
         }
         for (server, archived) in self.cluster.servers.iter().zip(&mut self.archived) {
             match committed_log::read_committed_log(&server.name, &server.disk.data(), *archived, through) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::TestRun;
 use crate::{
-    history::{Event, Fault, RunNanos},
+    history::{ClientImpact, Event, Fault, RunNanos},
     processes::{
         campaign::say,
         fault_kind::ChangedLink,
@@ -20,7 +20,11 @@ pub(crate) const FROZEN_QUORUM: &str = "disk_frozen_quorum";
 
 /// A fault that has begun and hasn't ended.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct OpenFault(u64);
+pub(crate) struct OpenFault {
+    id: u64,
+    /// Whether no other fault was active when this one began.
+    began_alone: bool,
+}
 
 impl TestRun {
     /// Applies a fault's changes to links, combined with those of other active faults. Returns a number for
@@ -71,6 +75,7 @@ impl TestRun {
             majority_left: self.majority_left(kind),
             from,
             until: None,
+            client_impact: Default::default(),
             details,
         };
         say(format!(
@@ -83,7 +88,17 @@ impl TestRun {
         ));
         self.faults_begun += 1;
         self.open_faults.insert(self.faults_begun, fault);
-        OpenFault(self.faults_begun)
+        OpenFault {
+            id: self.faults_begun,
+            began_alone: self.open_faults.len() == 1,
+        }
+    }
+
+    /// Records that an active fault also disconnects clients from the nodes that it hit.
+    pub(crate) fn mark_clients_isolated(&mut self, fault: &OpenFault) {
+        if let Some(fault) = self.open_faults.get_mut(&fault.id) {
+            fault.client_impact = ClientImpact::Isolated;
+        }
     }
 
     /// Records the time that it took to inject a fault as a fault of its own, and returns the end of that time.
@@ -96,6 +111,7 @@ impl TestRun {
             majority_left: true,
             from,
             until: Some(now),
+            client_impact: Default::default(),
             details: String::new(),
         }));
         now
@@ -111,21 +127,21 @@ impl TestRun {
     /// Records the end of a fault.
     pub(crate) fn end_fault(&mut self, fault: OpenFault) {
         let now = self.recorder.now();
-        if let Some(fault) = self.open_faults.remove(&fault.0) {
+        if let Some(fault) = self.open_faults.remove(&fault.id) {
             let until = Some(now);
             self.recorder.record(Event::Fault(Fault { until, ..fault }));
         }
         self.note_restored_majority(now);
     }
 
-    /// Returns whether this fault is the only active one, and none has begun after it.
+    /// Returns whether this fault is active and no other fault has overlapped with it.
     pub(crate) fn is_only_fault(&self, fault: &OpenFault) -> bool {
-        self.open_faults.len() == 1 && self.open_faults.contains_key(&fault.0) && self.faults_begun == fault.0
+        fault.began_alone && self.open_faults.contains_key(&fault.id) && self.faults_begun == fault.id
     }
 
     /// Records that an active fault had no effect. It then doesn't count as injected.
-    pub(crate) fn discard_fault(&mut self, fault: &OpenFault, why: &str) {
-        let Some(fault) = self.open_faults.get_mut(&fault.0) else {
+    pub(crate) fn discard_fault(&mut self, fault: &OpenFault, reason: &str) {
+        let Some(fault) = self.open_faults.get_mut(&fault.id) else {
             return;
         };
         let kind = fault.kind.strip_suffix(RECOVERY).unwrap_or(&fault.kind).to_owned();
@@ -134,7 +150,7 @@ impl TestRun {
             *count -= 1;
         }
         self.findings.faults.retain(|_, count| *count > 0);
-        self.findings.count_missed(&kind, why);
+        self.findings.count_missed(&kind, reason);
     }
 
     /// Returns whether there is a majority of nodes that can still do what a fault of this kind prevents.

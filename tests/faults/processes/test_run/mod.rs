@@ -31,7 +31,7 @@ use super::{
     findings::{Findings, HARNESS},
 };
 use crate::{
-    history::{Fault, History, Run},
+    history::{Fault, HISTORY_FILE, History, Run},
     recorder::Recorder,
     traffic::{self, Kind, Target},
 };
@@ -60,7 +60,7 @@ pub(crate) struct TestRun {
     open_faults: BTreeMap<u64, Fault>,
     faults_begun: u64,
     /// The wall-clock time at which the recorder's clock started.
-    began: SystemTime,
+    started_at: SystemTime,
     stop: CancellationToken,
     clients: JoinSet<()>,
     sampling: Vec<AbortOnDropHandle<()>>,
@@ -74,7 +74,7 @@ impl TestRun {
     pub(crate) async fn open(plan: &Plan, run: Run, options: traffic::Options, folder: &Path) -> io::Result<Self> {
         let seed = run.seed;
         let cluster = Cluster::create(plan, folder).await?;
-        let recorder = Recorder::to_file(run, &folder.join("history.jsonl"))?;
+        let recorder = Recorder::to_file(run, &folder.join(HISTORY_FILE))?;
         let mut test = Self {
             recorder,
             chance: StdRng::seed_from_u64(seed),
@@ -86,7 +86,7 @@ impl TestRun {
             late_member: None,
             open_faults: BTreeMap::new(),
             faults_begun: 0,
-            began: SystemTime::now(),
+            started_at: SystemTime::now(),
             stop: CancellationToken::new(),
             clients: JoinSet::new(),
             sampling: Vec::new(),
@@ -140,6 +140,15 @@ impl TestRun {
         }
     }
 
+    /// Stops a node with SIGTERM. Records a violation unless the node exits with 0 in time.
+    pub(crate) fn stop_node(&mut self, node: usize) {
+        if !self.cluster.stop(node) {
+            let server = &self.cluster.servers[node];
+            let description = format!("{} did not stop cleanly: {}", server.name, server.log_tail());
+            self.findings.violation("stops-in-order", description);
+        }
+    }
+
     /// Stops all clients.
     pub(crate) async fn stop_clients(&mut self) {
         self.stop.cancel();
@@ -147,8 +156,8 @@ impl TestRun {
     }
 
     /// Waits while the clients continue. A node that exits meanwhile, unless a fault may end it, is a violation.
-    pub(crate) async fn wait(&mut self, span: Duration) {
-        let until = Instant::now() + span;
+    pub(crate) async fn wait(&mut self, duration: Duration) {
+        let until = Instant::now() + duration;
         loop {
             self.check_for_exits();
             if Instant::now() >= until {
@@ -161,8 +170,8 @@ impl TestRun {
     fn check_for_exits(&mut self) {
         for node in self.cluster.all() {
             let server = &mut self.cluster.servers[node];
-            if let Some(status) = server.ended()
-                && !server.may_end
+            if let Some(status) = server.exit_status()
+                && !server.may_exit
             {
                 let description = format!("{} exited unexpectedly ({status}): {}", server.name, server.log_tail());
                 self.findings.violation("no-node-ends-by-itself", description);
@@ -172,10 +181,10 @@ impl TestRun {
     }
 
     /// Waits until a node returns its status. Returns false if it exits or takes too long.
-    pub(crate) async fn wait_status(&mut self, node: usize, within: Duration) -> bool {
-        let deadline = Instant::now() + within;
+    pub(crate) async fn wait_status(&mut self, node: usize, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         while self.cluster.status(node).await.is_none() {
-            if Instant::now() > deadline || self.cluster.servers[node].ended().is_some() {
+            if Instant::now() > deadline || self.cluster.servers[node].exit_status().is_some() {
                 return false;
             }
             sleep(POLL_INTERVAL).await;
@@ -196,7 +205,7 @@ impl TestRun {
         let whole = self.cluster.wait_ready(&all, TIMEOUT).await;
         match &whole {
             Ok(healing) => self.findings.healing = *healing,
-            Err(why) => self.findings.violation("whole-again-after-healing", why.clone()),
+            Err(reason) => self.findings.violation("whole-again-after-healing", reason.clone()),
         }
         self.wait(traffic).await;
         if self.sampling.iter().any(AbortOnDropHandle::is_finished) {
@@ -212,7 +221,7 @@ impl TestRun {
         }
         self.sampling.clear();
         for server in &self.cluster.servers {
-            let log = server.log_since(0);
+            let log = server.log();
             self.note_snapshots(&server.name, &log);
             if let Some(panicked) = log.lines().find(|line| line.contains("panicked at")) {
                 self.findings

@@ -53,3 +53,19 @@ pub(crate) fn grant(lease_id: i64) -> Write {
 pub(crate) fn register_entry(number: u64) -> Proposal {
     Proposal::new(LeaseTime(number), number, vec![], vec![register(instance(number), "")])
 }
+
+/// Returns an entry of more than `bytes` that changes nothing, because the precondition of each of its writes fails.
+pub(crate) fn padding_entry(bytes: u64) -> Proposal {
+    const VALUE_BYTES: usize = 4_000;
+    let request = v1::RegisterRequest {
+        instance: Some(v1::Instance {
+            metadata: [("filler".to_owned(), "x".repeat(VALUE_BYTES))].into(),
+            ..instance(0)
+        }),
+        hold: Some(v1::register_request::Hold::Permanent(true)),
+        expected_mod_revision: Some(i64::MAX),
+        request_id: String::new(),
+    };
+    let writes = (0..=bytes / VALUE_BYTES as u64).map(|_| checked(WriteRequest::Register(request.clone())));
+    Proposal::new(LeaseTime(0), 0, vec![], writes.collect())
+}

@@ -1,10 +1,9 @@
 //! Runs the nodes of a cluster in one process, with real sockets and disks. Each node has its own runtime, so that a
 //! test can kill it.
 
-mod full_disk;
-
 use std::{
-    path::{Path, PathBuf},
+    ops::Deref,
+    path::PathBuf,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -12,20 +11,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use full_disk::Disk;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use roster::{
-    model::{ClusterId, LogIndex, Member, NodeId, NodeName, Scope, Selector, Term},
-    node::{MachineClock, NodeParts},
-    peer::{self, BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers, PeersConfig},
-    raft::{Committed, ProposeError, Raft, RaftOptions, StartError, Timings},
-    storage::{DataDir, Identity, LogStore, OpenError, SnapshotStore},
-    watch::{Hub, HubLimits},
+    model::{LogIndex, Member, NodeId, Scope, Selector, Term},
+    node::MachineClock,
+    peer::{self, ForwardHandler},
+    raft::{Committed, ProposeError, Raft, StartError},
+    storage::{DataDir, LogStore, OpenError, SnapshotStore},
     wire::{
-        FORMAT,
         internal::{
-            BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse, ForwardRequest,
-            ForwardResponse, HelloRequest, HelloResponse, forward_request, forward_response,
+            ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse, HelloResponse, forward_request,
+            forward_response,
         },
         log::Proposal,
         snapshot::write_item,
@@ -35,46 +31,44 @@ use roster_api::transport::Connector;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::{loopback, writes::register_entry};
+use super::{
+    RaftNode, Settings,
+    full_disk::{self, Disk},
+    identity, member, peer_service,
+};
+use crate::harness::{loopback::free_address, poll, writes::register_entry};
 
 /// The timeout of all waits. Nothing takes that long, not even on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
-/// The cluster's id.
-pub(crate) const CLUSTER: u64 = 0xc0ffee;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Polls until `look` returns a value.
-pub(crate) async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = look().await {
-            return found;
-        }
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+/// Polls until `condition` returns a value. Panics after [`TIMEOUT`].
+pub(crate) async fn eventually<T>(description: &str, condition: impl AsyncFnMut() -> Option<T>) -> T {
+    let value = poll(TIMEOUT, POLL_INTERVAL, condition).await;
+    value.unwrap_or_else(|| panic!("timed out waiting for: {description}"))
 }
 
+/// A running node. Dropping it stops its tasks and closes its sockets, like `kill -9`. Queued writes still reach the
+/// disk.
 pub(crate) struct Node {
     pub(crate) node_id: NodeId,
-    pub(crate) raft: Raft,
-    pub(crate) hub: Arc<Hub>,
-    pub(crate) peers: Arc<Peers>,
+    inner: RaftNode,
     disk: Disk,
     runtime: Option<Runtime>,
+}
+
+impl Deref for Node {
+    type Target = RaftNode;
+
+    fn deref(&self) -> &RaftNode {
+        &self.inner
+    }
 }
 
 impl Node {
     /// Fills the node's disk, or frees its space. The node doesn't measure it: call [`Raft::set_disk_space`] as well.
     pub(crate) fn set_disk_full(&self, full: bool) {
         if full { self.disk.fill() } else { self.disk.free() }
-    }
-
-    /// Stops all tasks of the node and closes its sockets, like `kill -9`. Writes that were handed to the disk still
-    /// reach it.
-    pub(crate) fn kill(mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
     }
 
     /// Returns all items of the state as bytes, to compare it with the states of other nodes.
@@ -112,6 +106,14 @@ impl Node {
         self.raft.leadership().borrow().lead.map(|lead| lead.term)
     }
 
+    /// Waits until the node has purged its log beyond `index`.
+    pub(crate) async fn wait_until_purged(&self, index: LogIndex) {
+        eventually("the log is purged", async || {
+            self.raft.status().purged_index.filter(|purged| *purged > index)
+        })
+        .await;
+    }
+
     /// Waits until the node has applied the log through `index`.
     pub(crate) async fn wait_until_applied(&self, index: LogIndex) {
         let reached = tokio::time::timeout(TIMEOUT, self.hub.wait_applied(index)).await;
@@ -135,23 +137,25 @@ impl Drop for Node {
 pub(crate) struct Cluster {
     folder: TempDir,
     members: Vec<Member>,
-    /// `RaftOptions::kept_behind_snapshot`, or 0 for the default.
-    pub(crate) kept_behind_snapshot: u64,
+    /// The settings for nodes that start from now on.
+    pub(crate) settings: Settings,
     /// The number of attempts to connect to other nodes.
     pub(crate) connection_attempts: Arc<AtomicUsize>,
-    pub(crate) hub_limits: HubLimits,
-    pub(crate) timings: Timings,
-    /// The newest format that nodes support if they start from now on.
-    pub(crate) format: u32,
     /// The number of Hello requests that the nodes have received.
     pub(crate) hello_count: Arc<AtomicUsize>,
     pub(crate) nodes: Vec<Option<Node>>,
 }
 
 impl Cluster {
-    /// Starts a cluster of `size` nodes, which the first one creates.
+    /// Starts a cluster of `size` nodes with the default settings.
     pub(crate) async fn of(size: u64) -> Self {
+        Self::with_settings(size, Settings::default()).await
+    }
+
+    /// Starts `size` nodes, and initializes the cluster on the first node.
+    pub(crate) async fn with_settings(size: u64, settings: Settings) -> Self {
         let mut cluster = Self::stopped(size);
+        cluster.settings = settings;
         for at in 0..cluster.members.len() {
             cluster.start(at).await;
         }
@@ -161,22 +165,12 @@ impl Cluster {
 
     /// Creates a cluster of `size` nodes, but starts none of them.
     pub(crate) fn stopped(size: u64) -> Self {
-        let member = |id| Member {
-            node_id: NodeId(id),
-            name: NodeName::parse(&format!("n{id}")).unwrap(),
-            peer_address: loopback::free_address().to_string(),
-            client_address: String::new(),
-            voter: true,
-        };
-        let members: Vec<Member> = (1..=size).map(member).collect();
+        let members: Vec<Member> = (1..=size).map(|id| member(id, free_address().to_string())).collect();
         Self {
             folder: tempfile::tempdir().unwrap(),
             nodes: members.iter().map(|_| None).collect(),
-            kept_behind_snapshot: 0,
+            settings: Settings::default(),
             connection_attempts: Arc::default(),
-            hub_limits: HubLimits::default(),
-            timings: Timings::default(),
-            format: FORMAT,
             hello_count: Arc::default(),
             members,
         }
@@ -188,6 +182,18 @@ impl Cluster {
 
     pub(crate) fn folder(&self, at: usize) -> PathBuf {
         self.folder.path().join(format!("n{}", at + 1))
+    }
+
+    /// Opens a node's data directory, after waiting for a killed node to release it.
+    pub(crate) async fn open_data_dir(&self, at: usize) -> DataDir {
+        eventually("the data directory is released", async || {
+            match DataDir::open(&self.folder(at)) {
+                Ok(data_dir) => Some(data_dir),
+                Err(OpenError::InUse { .. }) => None,
+                Err(error) => panic!("{error}"),
+            }
+        })
+        .await
     }
 
     /// Starts a node that serves no clients and only confirms leaders.
@@ -211,13 +217,8 @@ impl Cluster {
         forwards: impl FnOnce(Raft) -> Arc<dyn ForwardHandler>,
     ) -> Result<(), StartError> {
         let member = self.members[at].clone();
-        let identity = Identity {
-            cluster_id: ClusterId::new(CLUSTER).unwrap(),
-            node_id: member.node_id,
-            name: member.name.clone(),
-        };
-        let folder = self.folder(at);
-        let data_dir = eventually("the data directory is released", async || open(&folder)).await;
+        let identity = identity(&member);
+        let data_dir = self.open_data_dir(at).await;
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
@@ -231,39 +232,21 @@ impl Cluster {
         };
         data_dir.save_identity(&identity).unwrap();
         let snapshots = SnapshotStore::open(&data_dir).unwrap();
-        let hub = Hub::new(self.hub_limits);
-        let peers = Peers::new(PeersConfig {
-            name: member.name.clone(),
-            runtime: handle.clone(),
-            connector: counting_connector(&self.connection_attempts),
-        });
-        let mut options = RaftOptions {
-            timings: self.timings,
-            format: self.format,
-            ..RaftOptions::new(identity.clone(), handle.clone())
-        };
-        if self.kept_behind_snapshot > 0 {
-            options.kept_behind_snapshot = self.kept_behind_snapshot;
-        }
-        let raft = Raft::start(options, log, snapshots, Arc::clone(&hub), Arc::clone(&peers)).await;
-        let raft = match raft {
-            Ok(raft) => raft,
+        let connector = counting_connector(&self.connection_attempts);
+        let inner = match RaftNode::start(identity, self.settings, log, snapshots, connector, handle.clone()).await {
+            Ok(inner) => inner,
             Err(error) => {
                 runtime.shutdown_background();
                 return Err(error);
             }
         };
-        let service = PeerService::new(Arc::new(HelloHandler {
-            node_id: member.node_id,
-            format: self.format,
-            greeted: Arc::clone(&self.hello_count),
-        }));
-        service.set_handlers(PeerHandlers {
-            cluster_id: identity.cluster_id,
-            node_id: identity.node_id,
-            consensus: Arc::new(raft.clone()),
-            forwards: forwards(raft.clone()),
-        });
+        let hello = HelloResponse {
+            node_id: member.node_id.0,
+            format: self.settings.format,
+            ..HelloResponse::default()
+        };
+        let service = peer_service(hello, self.hello_count.clone());
+        service.set_handlers(inner.peer_handlers(forwards(inner.raft.clone())));
         let listener = eventually("the port is free", async || {
             std::net::TcpListener::bind(&member.peer_address).ok()
         })
@@ -275,9 +258,7 @@ impl Cluster {
         });
         self.nodes[at] = Some(Node {
             node_id: member.node_id,
-            raft,
-            hub,
-            peers,
+            inner,
             disk,
             runtime: Some(runtime),
         });
@@ -285,27 +266,16 @@ impl Cluster {
     }
 
     pub(crate) fn kill(&mut self, at: usize) {
-        self.nodes[at].take().expect("node is running").kill();
+        drop(self.nodes[at].take().expect("node is running"));
     }
 
     pub(crate) fn node(&self, at: usize) -> &Node {
         self.nodes[at].as_ref().expect("node is running")
     }
 
-    /// Starts the registry's node on top of a Raft node.
+    /// Starts the `node` layer on top of a Raft node.
     pub(crate) fn registry_node(&self, at: usize, format_delay: Duration) -> roster::node::Node {
-        let below = self.node(at);
-        roster::node::Node::start(NodeParts {
-            cluster_id: ClusterId::new(CLUSTER).unwrap(),
-            node_id: below.node_id,
-            name: self.members[at].name.clone(),
-            raft: below.raft.clone(),
-            hub: Arc::clone(&below.hub),
-            peers: Arc::clone(&below.peers),
-            clock: Arc::new(MachineClock),
-            quorum_timeout: Timings::default().election_max,
-            format_delay,
-        })
+        self.node(at).start_node(Arc::new(MachineClock), format_delay)
     }
 
     pub(crate) fn running(&self) -> impl Iterator<Item = &Node> {
@@ -339,6 +309,14 @@ impl Cluster {
             }
         })
         .await
+    }
+
+    /// Commits an entry that makes a snapshot due on node `at`, and usually on all running nodes. Returns the
+    /// entry's index. Requires [`Settings::short_log`].
+    pub(crate) async fn provoke_snapshot(&self, at: usize) -> LogIndex {
+        let committed = self.commit(self.node(at).snapshot_entry()).await;
+        assert!(committed.applied.replies.iter().all(|reply| reply.result.is_err()));
+        committed.index
     }
 
     /// Registers the instances `numbers` with several entries in flight, and returns the last log index.
@@ -377,32 +355,24 @@ impl Cluster {
 }
 
 impl Drop for Cluster {
-    /// Waits until every node has released its data directory, because the process must not end while RocksDB works.
+    /// Waits until every node has released its data directory, because the process must not exit while RocksDB runs.
     fn drop(&mut self) {
         self.nodes.clear();
         let start = Instant::now();
         for at in 0..self.members.len() {
             let in_use = || matches!(DataDir::open(&self.folder(at)), Err(OpenError::InUse { .. }));
             while self.folder(at).exists() && in_use() && start.elapsed() < TIMEOUT {
-                std::thread::yield_now();
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
     }
 }
 
-fn open(folder: &Path) -> Option<DataDir> {
-    match DataDir::open(folder) {
-        Ok(data_dir) => Some(data_dir),
-        Err(OpenError::InUse { .. }) => None,
-        Err(error) => panic!("{error}"),
-    }
-}
-
 /// Returns a connector that opens TCP connections and counts the attempts.
-fn counting_connector(dialled: &Arc<AtomicUsize>) -> Connector {
-    let dialled = Arc::clone(dialled);
+fn counting_connector(attempts: &Arc<AtomicUsize>) -> Connector {
+    let attempts = Arc::clone(attempts);
     Connector::new(move |uri| {
-        dialled.fetch_add(1, Ordering::Relaxed);
+        attempts.fetch_add(1, Ordering::Relaxed);
         async move {
             let address = uri.authority().map(ToString::to_string).unwrap_or_default();
             let stream = tokio::net::TcpStream::connect(address).await?;
@@ -410,33 +380,6 @@ fn counting_connector(dialled: &Arc<AtomicUsize>) -> Connector {
             Ok(stream)
         }
     })
-}
-
-/// Returns the number in an instance's id.
-pub(crate) fn number_of(id: impl AsRef<str>) -> u64 {
-    id.as_ref().trim_start_matches('i').parse().unwrap()
-}
-
-/// Answers Hello requests with the node's id and the format that it supports.
-struct HelloHandler {
-    node_id: NodeId,
-    format: u32,
-    greeted: Arc<AtomicUsize>,
-}
-
-impl BootstrapHandler for HelloHandler {
-    fn hello(&self, _request: HelloRequest) -> HelloResponse {
-        self.greeted.fetch_add(1, Ordering::Relaxed);
-        HelloResponse {
-            node_id: self.node_id.0,
-            format: self.format,
-            ..HelloResponse::default()
-        }
-    }
-
-    fn bootstrap(&self, _request: BootstrapRequest) -> BoxFuture<'static, Result<BootstrapResponse, tonic::Status>> {
-        async { Err(tonic::Status::failed_precondition("cluster exists already")) }.boxed()
-    }
 }
 
 /// Confirms leaders, and supports no other forwarded request.
@@ -448,12 +391,12 @@ impl ForwardHandler for LeaderConfirmer {
             Some(forward_request::Request::ConfirmLeader(_)) => self.0.confirm_leader(Term(request.term), from),
             _ => None,
         };
-        let answer = ForwardResponse {
+        let response = ForwardResponse {
             seq: request.seq,
             response: last.map(|last| forward_response::Response::ConfirmedThrough(last.0)),
             clock_ns: 0,
         };
-        std::future::ready(answer).boxed()
+        std::future::ready(response).boxed()
     }
 
     fn forward_page(

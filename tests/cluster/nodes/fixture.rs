@@ -27,9 +27,9 @@ use roster::{
 };
 use tokio::{runtime::Builder, time::Instant};
 
-pub(crate) use crate::harness::TIMEOUT;
+pub(crate) use crate::harness::in_process::TIMEOUT;
 use crate::{
-    harness::{Cluster, eventually},
+    harness::in_process::{Cluster, eventually},
     writes::{checked, grant, instance, register},
 };
 
@@ -44,9 +44,9 @@ pub(crate) struct Nodes {
 }
 
 /// Runs a test on a new cluster of `size` nodes. The runtime has `threads` worker threads, or only the calling thread
-/// if that is 0. The runtime ends before the nodes are dropped, so no remaining task can keep a data directory open.
+/// if that is 0. The runtime stops before the nodes are dropped, so no remaining task can keep a data directory open.
 pub(crate) fn run_test<T>(size: u64, limits: HubLimits, threads: usize, test: impl AsyncFnOnce(&Nodes) -> T) -> T {
-    // Locals are dropped in reverse order, so the runtime ends first, even if the test panics.
+    // Locals are dropped in reverse order, so the runtime stops first, even if the test panics.
     let mut nodes = None;
     let runtime = match threads {
         0 => Builder::new_current_thread().enable_all().build(),
@@ -61,7 +61,7 @@ impl Nodes {
     /// Starts `size` nodes and waits until each answers a linearizable read.
     async fn of(size: u64, limits: HubLimits) -> Self {
         let mut cluster = Cluster::stopped(size);
-        cluster.hub_limits = limits;
+        cluster.settings.hub_limits = limits;
         let (mut nodes, mut gates) = (Vec::new(), Vec::new());
         for at in 0..cluster.members().len() {
             let gate = Gate::default();
@@ -85,8 +85,8 @@ impl Nodes {
     /// Fills a node's disk, so that the node can't write anything.
     pub(crate) fn exhaust_disk(&self, node: &Node) {
         let mut all = self.cluster.running();
-        let below = all.find(|below| below.node_id == node.node_id());
-        below.expect("the node is running").set_disk_full(true);
+        let raft_node = all.find(|raft_node| raft_node.node_id == node.node_id());
+        raft_node.expect("the node is running").set_disk_full(true);
         node.raft().set_disk_space(DiskSpace::Exhausted);
     }
 
@@ -105,8 +105,8 @@ pub(crate) fn registry(node: &Node) -> RegistryClient<Api> {
 }
 
 /// Returns the time after a duration from now.
-pub(crate) fn deadline_in(span: Duration) -> Instant {
-    Instant::now() + span
+pub(crate) fn deadline_in(duration: Duration) -> Instant {
+    Instant::now() + duration
 }
 
 /// Registers the permanent instance `number` of `web` and returns the revision. Another `text` changes the instance.

@@ -2,36 +2,41 @@
 
 /// The active faults, in the order in which they began.
 #[derive(Clone, Debug)]
-pub(super) struct Overlapping<T> {
-    begun: u64,
-    under_way: Vec<(u64, T)>,
+pub(crate) struct Overlapping<T> {
+    last_number: u64,
+    active: Vec<(u64, T)>,
 }
 
 impl<T> Default for Overlapping<T> {
     fn default() -> Self {
         Self {
-            begun: 0,
-            under_way: Vec::new(),
+            last_number: 0,
+            active: Vec::new(),
         }
     }
 }
 
 impl<T> Overlapping<T> {
     /// Begins a fault. Returns the number with which [`Overlapping::end`] ends it.
-    pub(super) fn begin(&mut self, what: T) -> u64 {
-        self.begun += 1;
-        self.under_way.push((self.begun, what));
-        self.begun
+    pub(crate) fn begin(&mut self, fault: T) -> u64 {
+        self.last_number += 1;
+        self.active.push((self.last_number, fault));
+        self.last_number
     }
 
     /// Ends the fault with this number.
-    pub(super) fn end(&mut self, number: u64) {
-        self.under_way.retain(|(known, _)| *known != number);
+    pub(crate) fn end(&mut self, number: u64) {
+        self.active.retain(|(other, _)| *other != number);
+    }
+
+    /// Ends all faults.
+    pub(crate) fn clear(&mut self) {
+        self.active.clear();
     }
 
     /// Returns the fault that currently applies.
-    pub(super) fn current(&self) -> Option<&T> {
-        self.under_way.last().map(|(_, what)| what)
+    pub(crate) fn current(&self) -> Option<&T> {
+        self.active.last().map(|(_, fault)| fault)
     }
 }
 

@@ -1,0 +1,185 @@
+//! Assembles a node in this process, from the same parts as `server`. The node knows its identity from the start, so it
+//! skips the bootstrap protocol.
+
+#[cfg(test)]
+mod cluster;
+#[cfg(test)]
+mod full_disk;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use roster::{
+    model::{ClusterId, Member, NodeId, NodeName},
+    node::{Clock, Node, NodeParts},
+    peer::{BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers, PeersConfig},
+    raft::{KEPT_BEHIND_SNAPSHOT, Raft, RaftOptions, SNAPSHOT_AFTER_BYTES, StartError, Timings},
+    storage::{Identity, LogStorage, SnapshotStore},
+    watch::{Hub, HubLimits},
+    wire::{
+        FORMAT,
+        internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse},
+        log::Proposal,
+    },
+};
+use roster_api::transport::Connector;
+use tokio::runtime::Handle;
+
+#[cfg(test)]
+pub(crate) use self::cluster::{Cluster, TIMEOUT, eventually};
+use super::writes::padding_entry;
+
+/// The settings that a test may change. The defaults are those of `roster server`.
+#[derive(Clone, Copy)]
+pub(crate) struct Settings {
+    pub(crate) timings: Timings,
+    /// The newest format that the node supports.
+    pub(crate) format: u32,
+    pub(crate) hub_limits: HubLimits,
+    pub(crate) kept_behind_snapshot: u64,
+    pub(crate) snapshot_after_bytes: u64,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            timings: Timings::default(),
+            format: FORMAT,
+            hub_limits: HubLimits::default(),
+            kept_behind_snapshot: KEPT_BEHIND_SNAPSHOT,
+            snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
+        }
+    }
+}
+
+impl Settings {
+    /// Returns settings for tests of snapshots. The snapshot threshold is more than these tests write, but low enough
+    /// for one [`RaftNode::snapshot_entry`] to exceed it.
+    pub(crate) fn short_log(kept_behind_snapshot: u64) -> Self {
+        Self {
+            kept_behind_snapshot,
+            snapshot_after_bytes: 384 << 10,
+            ..Self::default()
+        }
+    }
+}
+
+/// The layers of a node up to Raft. [`RaftNode::start_node`] adds the `node` layer.
+pub(crate) struct RaftNode {
+    pub(crate) raft: Raft,
+    pub(crate) hub: Arc<Hub>,
+    pub(crate) peers: Arc<Peers>,
+    identity: Identity,
+    settings: Settings,
+}
+
+impl RaftNode {
+    /// Restores the state from `log` and `snapshots`, and starts Raft on `runtime`.
+    pub(crate) async fn start(
+        identity: Identity,
+        settings: Settings,
+        log: impl LogStorage,
+        snapshots: SnapshotStore,
+        connector: Connector,
+        runtime: Handle,
+    ) -> Result<Self, StartError> {
+        let hub = Hub::new(settings.hub_limits);
+        let peers = Peers::new(PeersConfig {
+            name: identity.name.clone(),
+            runtime: runtime.clone(),
+            connector,
+        });
+        let options = RaftOptions {
+            timings: settings.timings,
+            format: settings.format,
+            kept_behind_snapshot: settings.kept_behind_snapshot,
+            snapshot_after_bytes: settings.snapshot_after_bytes,
+            ..RaftOptions::new(identity.clone(), runtime)
+        };
+        let raft = Raft::start(options, log, snapshots, hub.clone(), peers.clone()).await?;
+        Ok(Self {
+            raft,
+            hub,
+            peers,
+            identity,
+            settings,
+        })
+    }
+
+    /// Starts the `node` layer on the current runtime.
+    pub(crate) fn start_node(&self, clock: Arc<dyn Clock>, format_delay: Duration) -> Node {
+        Node::start(NodeParts {
+            cluster_id: self.identity.cluster_id,
+            node_id: self.identity.node_id,
+            name: self.identity.name.clone(),
+            raft: self.raft.clone(),
+            hub: self.hub.clone(),
+            peers: self.peers.clone(),
+            clock,
+            quorum_timeout: self.settings.timings.election_max,
+            format_delay,
+        })
+    }
+
+    /// Returns the handlers for this node's peer port.
+    pub(crate) fn peer_handlers(&self, forwards: Arc<dyn ForwardHandler>) -> PeerHandlers {
+        PeerHandlers {
+            cluster_id: self.identity.cluster_id,
+            node_id: self.identity.node_id,
+            consensus: Arc::new(self.raft.clone()),
+            forwards,
+        }
+    }
+
+    /// Returns an entry that changes nothing, but is so large that this node takes a snapshot after applying it.
+    pub(crate) fn snapshot_entry(&self) -> Proposal {
+        padding_entry(self.settings.snapshot_after_bytes.max(self.raft.next_snapshot_bytes()))
+    }
+}
+
+/// Returns the voter with this id, named `n1`, `n2` and so on.
+pub(crate) fn member(id: u64, peer_address: String) -> Member {
+    Member {
+        node_id: NodeId(id),
+        name: NodeName::parse(&format!("n{id}")).expect("a letter and a number form a valid name"),
+        peer_address,
+        client_address: String::new(),
+        voter: true,
+    }
+}
+
+/// Returns the identity of a member of the test cluster.
+pub(crate) fn identity(member: &Member) -> Identity {
+    Identity {
+        cluster_id: ClusterId::new(0xc0ffee).expect("the id is not zero"),
+        node_id: member.node_id,
+        name: member.name.clone(),
+    }
+}
+
+/// Returns a peer service that sends a fixed response to each Hello request, and counts these requests.
+pub(crate) fn peer_service(response: HelloResponse, hello_count: Arc<AtomicUsize>) -> PeerService {
+    PeerService::new(Arc::new(BootstrapStub { response, hello_count }))
+}
+
+struct BootstrapStub {
+    response: HelloResponse,
+    hello_count: Arc<AtomicUsize>,
+}
+
+impl BootstrapHandler for BootstrapStub {
+    fn hello(&self, _request: HelloRequest) -> HelloResponse {
+        self.hello_count.fetch_add(1, Ordering::Relaxed);
+        self.response.clone()
+    }
+
+    fn bootstrap(&self, _request: BootstrapRequest) -> BoxFuture<'static, Result<BootstrapResponse, tonic::Status>> {
+        async { Err(tonic::Status::failed_precondition("cluster already exists")) }.boxed()
+    }
+}

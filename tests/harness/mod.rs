@@ -1,0 +1,58 @@
+//! Starts nodes for the tests, the fault injection, the simulation and the benchmarks.
+//!
+//! - [`in_process`] assembles a node from the library. The caller can replace its disk, clock and network.
+//! - [`processes`] runs `roster server`.
+//!
+//! Both also have a `Cluster` for ordinary tests, which uses free ports and a temporary directory and panics on errors.
+#![allow(dead_code, unused_imports, reason = "each binary uses only a part of the harness")]
+
+pub(crate) mod in_process;
+pub(crate) mod loopback;
+pub(crate) mod processes;
+pub(crate) mod writes;
+
+use std::{
+    fs, io,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+/// Calls `condition` at each `interval` until it returns a value. Returns `None` after `timeout`.
+pub(crate) async fn poll<T>(
+    timeout: Duration,
+    interval: Duration,
+    mut condition: impl AsyncFnMut() -> Option<T>,
+) -> Option<T> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let value = condition().await;
+        if value.is_some() || Instant::now() >= deadline {
+            return value;
+        }
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// Returns a random number generator and prints its seed. Set `ROSTER_SEED` to repeat a run.
+#[cfg(test)]
+pub(crate) fn seeded_rng() -> rand::rngs::StdRng {
+    let seed = std::env::var("ROSTER_SEED").ok().and_then(|seed| seed.parse().ok());
+    let seed = seed.unwrap_or_else(rand::random);
+    println!("ROSTER_SEED={seed}");
+    rand::SeedableRng::seed_from_u64(seed)
+}
+
+/// Copies a directory recursively. The copy includes data that was written but not synced, as after `kill -9`.
+pub(crate) fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_dir(&entry.path(), &target)?;
+        } else {
+            fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,227 @@
+//! Runs clusters of real `roster server` processes on free ports, and kills them when the test ends. A successful test
+//! still fails if a node has logged an unexpected warning or error.
+
+use std::{
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use roster::wire::v1::{
+    GetNodeStatusRequest, GetNodeStatusResponse, GetStateHashRequest, GrantLeaseRequest, ListNamespacesRequest,
+    cluster_client::ClusterClient, leases_client::LeasesClient, registry_client::RegistryClient,
+};
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tokio::time::Instant;
+use tonic::{Status, transport::Channel};
+
+use super::{Addresses, Node, log_check::unexpected_lines, open_log};
+use crate::harness::{loopback::free_address, poll};
+
+/// The timeout of every wait. It allows for a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A cluster of real processes.
+pub(crate) struct Cluster {
+    pub(crate) nodes: Vec<Node>,
+    /// Whether unexpected warnings and errors in the logs fail the test.
+    pub(crate) check_logs: bool,
+    _directory: TempDir,
+}
+
+impl Cluster {
+    /// Starts `count` nodes and waits until each serves a linearizable read.
+    pub(crate) async fn start(count: usize) -> Self {
+        let mut cluster = Self::stopped(count);
+        for node in &mut cluster.nodes {
+            node.start();
+        }
+        for node in &cluster.nodes {
+            node.wait_ready().await;
+        }
+        cluster
+    }
+
+    /// Creates a cluster of `count` nodes, but starts none of them.
+    pub(crate) fn stopped(count: usize) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let addresses = (0..count).map(|_| Addresses::direct(free_address(), free_address()));
+        Self {
+            nodes: Node::cluster(directory.path(), addresses),
+            check_logs: true,
+            _directory: directory,
+        }
+    }
+
+    /// Waits until a node reports that it is the leader, and returns its index.
+    pub(crate) async fn leader(&self) -> usize {
+        let leader = poll(TIMEOUT, POLL_INTERVAL, async || {
+            for (index, node) in self.nodes.iter().enumerate() {
+                if node.try_pid().is_some() && node.status().await.is_ok_and(|status| status.role == "leader") {
+                    return Some(index);
+                }
+            }
+            None
+        })
+        .await;
+        leader.unwrap_or_else(|| panic!("no leader within {TIMEOUT:?}\n{}", self.logs()))
+    }
+
+    /// Checks that all nodes are running and have the same state at the same log index.
+    pub(crate) async fn assert_equal_states(&self) {
+        let deadline = Instant::now() + TIMEOUT;
+        let hashes = loop {
+            match self.state_hashes().await {
+                Ok(hashes) => break hashes,
+                Err(status) => assert!(Instant::now() < deadline, "{status:?}"),
+            }
+        };
+        assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
+    }
+
+    /// Returns the nodes' state hashes at an upcoming log index. Fails if a node passes that index too soon.
+    async fn state_hashes(&self) -> Result<Vec<Vec<u8>>, Status> {
+        let channels = join_all(self.nodes.iter().map(Node::channel)).await;
+        let at_index = self.nodes[0].status().await?.applied_index + 20;
+        let mut responses = join_all(channels.into_iter().map(async |channel| {
+            let response = ClusterClient::new(channel)
+                .get_state_hash(GetStateHashRequest { at_index })
+                .await?;
+            Ok(response.into_inner().hash)
+        }));
+        // An idle cluster may append nothing to its log, so grant leases until all nodes have reached the index.
+        let mut leases = self.nodes[0].leases().await;
+        let request = GrantLeaseRequest {
+            ttl: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
+            ..Default::default()
+        };
+        loop {
+            tokio::select! {
+                hashes = &mut responses => return hashes.into_iter().collect(),
+                result = leases.grant_lease(request.clone()) => drop(result?),
+            }
+        }
+    }
+
+    /// Returns the logs of all nodes, for the messages of failed tests.
+    pub(crate) fn logs(&self) -> String {
+        self.nodes
+            .iter()
+            .map(|node| format!("--- {}\n{}", node.name, node.log()))
+            .collect()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if !self.check_logs || std::thread::panicking() {
+            return;
+        }
+        for node in &self.nodes {
+            let log = node.log();
+            let lines = unexpected_lines(&log);
+            assert!(lines.is_empty(), "unexpected log lines of {}: {lines:#?}", node.name);
+        }
+    }
+}
+
+/// Returns the path of the `roster` binary. Cargo passes it only to integration tests. The tests of an example use
+/// `ROSTER_BIN`, or the binary in their own target directory.
+fn binary() -> PathBuf {
+    let from_cargo = option_env!("CARGO_BIN_EXE_roster").map(Into::into);
+    if let Some(path) = from_cargo.or_else(|| std::env::var_os("ROSTER_BIN")) {
+        return path.into();
+    }
+    let test_binary = std::env::current_exe().unwrap();
+    test_binary.parent().and_then(Path::parent).unwrap().join("roster")
+}
+
+/// Methods for tests, which panic on errors.
+impl Node {
+    pub(crate) fn start(&mut self) {
+        self.start_with(Command::new(binary()));
+    }
+
+    /// Starts the process with a limit on its open files.
+    pub(crate) fn start_with_file_limit(&mut self, limit: u32) {
+        let mut command = Command::new("prlimit");
+        command.arg(format!("--nofile={limit}")).arg(binary());
+        self.start_with(command);
+    }
+
+    fn start_with(&mut self, command: Command) {
+        let log = open_log(&self.log_path).unwrap();
+        if let Err(error) = self.spawn(command, &[], log.into()) {
+            panic!("cannot start {}: {error}", binary().display());
+        }
+    }
+
+    /// Suspends the process with SIGSTOP. Its sockets still receive data.
+    pub(crate) fn pause(&self) {
+        assert!(self.signal(Signal::STOP), "{} is not running", self.name);
+    }
+
+    /// Resumes the process with SIGCONT.
+    pub(crate) fn resume(&self) {
+        assert!(self.signal(Signal::CONT), "{} is not running", self.name);
+    }
+
+    /// Stops the process with SIGTERM and returns its exit code.
+    pub(crate) async fn terminate(&mut self) -> Option<i32> {
+        assert!(self.signal(Signal::TERM), "{} is not running", self.name);
+        let status = poll(TIMEOUT, Duration::from_millis(20), async || self.exit_status()).await;
+        self.kill();
+        status
+            .unwrap_or_else(|| panic!("{} didn't exit in time", self.name))
+            .code()
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        let pid = self.try_pid().expect("the node is running");
+        pid.as_raw_nonzero().get().cast_unsigned()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("http://{}", self.addresses.client)
+    }
+
+    async fn connect(&self) -> Result<Channel, Status> {
+        let result = Channel::from_shared(self.url()).unwrap().connect().await;
+        result.map_err(|error| Status::from_error(error.into()))
+    }
+
+    pub(crate) async fn channel(&self) -> Channel {
+        self.connect().await.expect("the node accepts connections")
+    }
+
+    pub(crate) async fn registry(&self) -> RegistryClient<Channel> {
+        RegistryClient::new(self.channel().await)
+    }
+
+    pub(crate) async fn leases(&self) -> LeasesClient<Channel> {
+        LeasesClient::new(self.channel().await)
+    }
+
+    pub(crate) async fn status(&self) -> Result<GetNodeStatusResponse, Status> {
+        let mut client = ClusterClient::new(self.connect().await?);
+        Ok(client.get_node_status(GetNodeStatusRequest {}).await?.into_inner())
+    }
+
+    /// Waits until the node serves a linearizable read.
+    pub(crate) async fn wait_ready(&self) {
+        let response = poll(TIMEOUT, POLL_INTERVAL, async || {
+            let mut client = RegistryClient::new(self.connect().await.ok()?);
+            client.list_namespaces(ListNamespacesRequest::default()).await.ok()
+        })
+        .await;
+        assert!(
+            response.is_some(),
+            "{} is not ready within {TIMEOUT:?}\n{}",
+            self.name,
+            self.log()
+        );
+    }
+}

@@ -1,0 +1,210 @@
+//! One `roster server` process: its command line, signals, exit status and log.
+//!
+//! `benches/etcd` includes this file, so it may use only the standard library and `rustix`.
+
+use std::{
+    fs::{self, File},
+    io,
+    net::SocketAddr,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    process::{Child, Command, ExitStatus, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The number of bytes from the end of a log that a report shows.
+const TAIL_BYTES: u64 = 1_500;
+
+/// The addresses of a node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Addresses {
+    pub(crate) client: SocketAddr,
+    pub(crate) peer: SocketAddr,
+    /// The address that other nodes connect to. It differs from `peer` if there is a proxy in between.
+    pub(crate) advertised: SocketAddr,
+}
+
+impl Addresses {
+    /// Returns the addresses of a node without a proxy.
+    pub(crate) fn direct(client: SocketAddr, peer: SocketAddr) -> Self {
+        Self {
+            client,
+            peer,
+            advertised: peer,
+        }
+    }
+}
+
+/// A node, running or stopped. Dropping it kills its process.
+#[derive(Debug)]
+pub(crate) struct Node {
+    pub(crate) name: String,
+    pub(crate) addresses: Addresses,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) log_path: PathBuf,
+    initial_cluster: String,
+    child: Option<Child>,
+    /// Set once `child` has been reaped. From then on, its id may belong to another process.
+    exit_status: Option<ExitStatus>,
+}
+
+impl Node {
+    /// Returns the nodes `n1`, `n2`, … of a new cluster, with data and logs in `directory`. Doesn't start them.
+    pub(crate) fn cluster(directory: &Path, addresses: impl IntoIterator<Item = Addresses>) -> Vec<Self> {
+        let members: Vec<_> = (1..).map(|number| format!("n{number}")).zip(addresses).collect();
+        let initial_cluster: Vec<_> = members
+            .iter()
+            .map(|(name, addresses)| format!("{name}={}", addresses.advertised))
+            .collect();
+        let node = |(name, addresses): (String, Addresses)| Self {
+            data_dir: directory.join(&name),
+            log_path: directory.join(format!("{name}.log")),
+            initial_cluster: initial_cluster.join(","),
+            name,
+            addresses,
+            child: None,
+            exit_status: None,
+        };
+        members.into_iter().map(node).collect()
+    }
+
+    /// Returns the arguments with which the `roster` binary runs this node.
+    pub(crate) fn arguments(&self) -> Vec<String> {
+        let Addresses {
+            client,
+            peer,
+            advertised,
+        } = self.addresses;
+        let mut arguments = vec![
+            "server".to_owned(),
+            format!("--name={}", self.name),
+            format!("--data-dir={}", self.data_dir.display()),
+            format!("--client-addr={client}"),
+            format!("--peer-addr={peer}"),
+            format!("--initial-cluster={}", self.initial_cluster),
+        ];
+        if advertised != peer {
+            arguments.push(format!("--peer-advertise-addr={advertised}"));
+        }
+        arguments
+    }
+
+    /// Appends the node's arguments and `flags` to `command`, which runs the `roster` binary, and starts the process.
+    pub(crate) fn spawn(&mut self, mut command: Command, flags: &[String], output: OwnedFd) -> io::Result<()> {
+        command.args(self.arguments()).args(flags);
+        self.child = Some(spawn(command, output)?);
+        self.exit_status = None;
+        Ok(())
+    }
+
+    /// Returns the process id, or `None` if the node wasn't started or has been killed.
+    pub(crate) fn try_pid(&self) -> Option<Pid> {
+        self.child.as_ref().map(Pid::from_child)
+    }
+
+    /// Returns whether the process exists, even if it is paused.
+    pub(crate) fn is_running(&mut self) -> bool {
+        self.child.is_some() && self.exit_status().is_none()
+    }
+
+    /// Returns the exit status if the process has exited without [`Node::kill`].
+    pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.exit_status = self.child.as_mut()?.try_wait().ok()?;
+        self.exit_status
+    }
+
+    /// Blocks until the process exits, and returns its exit status. Returns `None` after `timeout`.
+    pub(crate) fn wait_for_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let deadline = Instant::now() + timeout;
+        while self.is_running() && Instant::now() <= deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
+        self.exit_status()
+    }
+
+    /// Sends a signal to the process. Returns false if there is no process.
+    pub(crate) fn signal(&self, signal: Signal) -> bool {
+        self.exit_status.is_none() && self.try_pid().is_some_and(|pid| kill_process(pid, signal).is_ok())
+    }
+
+    /// Sends SIGKILL and blocks until the process has exited.
+    pub(crate) fn kill(&mut self) {
+        self.signal(Signal::KILL);
+        if let Some(mut child) = self.take_child() {
+            child.wait().expect("the process is a child of this one");
+        }
+    }
+
+    /// Hands the process over to the caller. The node then counts as stopped.
+    pub(crate) fn take_child(&mut self) -> Option<Child> {
+        self.child.take()
+    }
+
+    /// Returns the number of open file descriptors.
+    pub(crate) fn open_files(&self) -> u64 {
+        let folder = self.try_pid().map(|pid| format!("/proc/{}/fd", pid.as_raw_nonzero()));
+        folder
+            .and_then(|folder| fs::read_dir(folder).ok())
+            .map_or(0, |open| open.count() as u64)
+    }
+
+    /// Returns the resident memory in kB.
+    pub(crate) fn resident_kb(&self) -> u64 {
+        self.child.as_ref().map_or(0, |child| resident_kib(child.id()))
+    }
+
+    /// Returns everything that the node has logged.
+    pub(crate) fn log(&self) -> String {
+        self.log_since(0)
+    }
+
+    /// Returns the end of the log, for a report.
+    pub(crate) fn log_tail(&self) -> String {
+        self.log_since(self.log_bytes().saturating_sub(TAIL_BYTES))
+    }
+
+    /// Returns the size of the log.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        fs::metadata(&self.log_path).map_or(0, |metadata| metadata.len())
+    }
+
+    /// Returns the log from a byte offset on.
+    pub(crate) fn log_since(&self, offset: u64) -> String {
+        let log = fs::read(&self.log_path).unwrap_or_default();
+        let start = usize::try_from(offset).map_or(log.len(), |start| start.min(log.len()));
+        String::from_utf8_lossy(&log[start..]).into_owned()
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Returns the resident memory of a process in KiB, or 0 if the process has exited.
+pub(crate) fn resident_kib(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let value = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    value
+        .and_then(|value| value.trim().trim_end_matches(" kB").parse().ok())
+        .unwrap_or_default()
+}
+
+/// Opens a log file for appending, so that a restart keeps the earlier output.
+pub(crate) fn open_log(path: &Path) -> io::Result<File> {
+    File::options().create(true).append(true).open(path)
+}
+
+/// Starts a process whose stdout and stderr go to `output`.
+pub(crate) fn spawn(mut command: Command, output: OwnedFd) -> io::Result<Child> {
+    command
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output)
+        .spawn()
+}
