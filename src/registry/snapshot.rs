@@ -331,7 +331,7 @@ impl StateBuilder {
 
     fn finish(mut self) -> Result<State, InvalidSnapshot> {
         for (lease_id, lease) in self.lease_ids.into_iter().zip(self.leases) {
-            let empty = || InvalidSnapshot(format!("the own lease {lease_id} holds no instance"));
+            let empty = || InvalidSnapshot(format!("single-instance lease {lease_id} has no instance"));
             let keys = lease.keys.ok_or_else(empty)?;
             self.state.leases.insert(lease_id, keys, lease.ttl, lease.deadline);
         }

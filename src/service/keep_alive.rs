@@ -84,7 +84,7 @@ fn response(
             ..renewal_to_proto(id.unwrap_or_default(), renewal)
         });
     }
-    last.take_if(|(of, _)| *of != (revision, freshness));
+    last.take_if(|(key, _)| *key != (revision, freshness));
     let (_, header) = last.get_or_insert_with(|| ((revision, freshness), header(node, revision, freshness).encoded()));
     raw::RenewResponse {
         header: header.clone(),

@@ -3,12 +3,13 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, MutexGuard,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use slab::Slab;
 use tokio::sync::Notify;
 
@@ -119,7 +120,7 @@ impl Hub {
     ///
     /// `changes` must be all changes since the last published state, in revision order.
     pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let start = inner.history.end;
         inner.history.append(changes.into_iter().map(Entry::from));
         let to_wake = inner.index_changes(start, None, &self.limits);
@@ -130,11 +131,11 @@ impl Hub {
     pub fn replace(&self, state: State, applied: LogIndex) {
         let previous = self.view();
         let mut diff = Vec::new();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if !inner.groups.is_empty() {
             drop(inner);
             diff.extend(state.changes_since(&previous.state).into_iter().map(Entry::from));
-            inner = self.lock();
+            inner = self.inner.lock();
         }
         let start = inner.history.end;
         inner.history.append(diff.into_iter());
@@ -265,7 +266,7 @@ impl Hub {
     /// Returns the hub's metrics.
     #[must_use]
     pub fn stats(&self) -> HubStats {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         HubStats {
             watches: self.watches(),
             overflows: inner.overflows,
@@ -282,15 +283,11 @@ impl Hub {
     }
 
     fn lock_for_new_watch(&self) -> Result<MutexGuard<'_, Inner>, WatchError> {
-        let (inner, limit) = (self.lock(), self.limits.watches);
+        let (inner, limit) = (self.inner.lock(), self.limits.watches);
         if self.watches() >= limit {
             return Err(WatchError::TooMany { limit });
         }
         Ok(inner)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
@@ -372,7 +369,7 @@ impl Watch {
         }
         let diff_base = self.diff_base.take();
         let result = {
-            let Inner { groups, history, .. } = &mut *self.hub.lock();
+            let Inner { groups, history, .. } = &mut *self.hub.inner.lock();
             groups[self.group_id].next_step(self.id, history, &self.hub.limits)
         };
         let step = match result {
@@ -390,7 +387,7 @@ impl Watch {
     /// Moves a lagged watch to the current state. Returns `None` if the net effect on its view is empty.
     fn catch_up(&mut self, after: Revision, diff_base: Option<Arc<View>>) -> Option<Delivery> {
         let (view, range) = {
-            let Inner { groups, history, .. } = &mut *self.hub.lock();
+            let Inner { groups, history, .. } = &mut *self.hub.inner.lock();
             groups[self.group_id].set_state(self.id, WatcherState::Active(history.end), history);
             (self.hub.view(), history.since(after))
         };
@@ -412,7 +409,7 @@ impl Watch {
 
     fn snapshot(&mut self, view: Arc<View>, reset: Option<ResetReason>) -> Delivery {
         if reset.is_some() {
-            self.hub.lock().resets += 1;
+            self.hub.inner.lock().resets += 1;
         }
         let state = view.state.clone();
         self.position = state.revision();
@@ -427,7 +424,7 @@ impl Watch {
         if self.initial_snapshot.is_some() {
             return self.position;
         }
-        let inner = self.hub.lock();
+        let inner = self.hub.inner.lock();
         let point = inner.groups[self.group_id].resume_point(self.id, &inner.history);
         let revision = point.map_or_else(|| self.hub.revision(), |point| point.revision);
         revision.max(self.position)
@@ -456,7 +453,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let mut inner = self.hub.lock();
+        let mut inner = self.hub.inner.lock();
         let Inner { groups, history, .. } = &mut *inner;
         let group = &mut groups[self.group_id];
         let point = group.resume_point(self.id, history);
