@@ -70,7 +70,7 @@ impl WatchArgs {
                     printer.print(&mut session.output, &step)?;
                 }
                 WatchEvent::Progress(message) if session.output.is_json() => {
-                    session.output.message("WatchResponse", &message)?
+                    session.output.message("WatchResponse", &message)?;
                 }
                 WatchEvent::Progress(_) => {}
                 WatchEvent::Interrupted(error) => {
@@ -190,7 +190,7 @@ impl StepPrinter {
             let previous = self.view.apply(change);
             match (change.kind(), &change.instance) {
                 (change::Kind::Put, Some(instance)) => {
-                    rows.push(self.row(if previous.is_some() { "~" } else { "+" }, instance, ""))
+                    rows.push(self.row(if previous.is_some() { "~" } else { "+" }, instance, ""));
                 }
                 (change::Kind::Remove, _) => {
                     // The view lacks the record if the watch started without a snapshot.

@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn size_is_estimated_until_instance_is_encoded() {
         let mut spec = spec("web", "a", "z");
-        spec.metadata.insert("key", "v".repeat(1_000));
+        spec.metadata = [("key", "v".repeat(1_000))].into_iter().collect();
         let instance = instance(spec, 1);
         assert!((1_000..1_200).contains(&put_bytes(&instance)));
         instance.encoded.set(vec![0; 1_234].into()).unwrap();

@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn excess_violations_are_only_counted() {
-        let errors = Validator::validate::<()>(|validator| {
+        let errors = Validator::run::<()>(|validator| {
             for index in 0..10_000 {
                 validator.reject::<()>(&Path::Root.field("tags").item(index), "is wrong");
             }

@@ -657,3 +657,18 @@ async fn member_that_missed_the_formation_votes_once_reachable() {
     let last = cluster.register(10..20).await;
     cluster.assert_equal_states_at(last).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_early_election_is_repeated() {
+    let mut cluster = Cluster::stopped(3);
+    cluster.settings.timings.election_min = Duration::from_secs(500);
+    cluster.settings.timings.election_max = Duration::from_secs(600);
+    cluster.start(0).await;
+    cluster.node(0).raft.initialize(cluster.members()).await.unwrap();
+    eventually("the first two elections fail", async || {
+        (cluster.connection_attempts.load(Ordering::Relaxed) >= 4).then_some(())
+    })
+    .await;
+    cluster.start(1).await;
+    assert_eq!(cluster.leader().await.0, 0);
+}

@@ -162,7 +162,7 @@ impl Watcher {
                 }
                 // Only WatchMany streams carry CANCELED messages.
                 Kind::Canceled | Kind::Unspecified => {
-                    tracing::warn!(kind = message.kind, "ignoring unexpected watch message")
+                    tracing::warn!(kind = message.kind, "ignoring unexpected watch message");
                 }
             }
         }

@@ -191,14 +191,14 @@ fn contradictory_items_are_rejected() {
             replace_item(3, |item| vec![item, lease(u64::MAX, false, 0)]),
             "never assigned",
         ),
-        (replace_item(5, |_| Vec::new()), "holds no instance"),
+        (replace_item(5, |_| Vec::new()), "has no instance"),
         (replace_item(5, |item| vec![item.clone(), item]), "out of order"),
         (replace_item(5, |item| vec![item, lease(3, false, 0)]), "out of order"),
         (
             replace_item(5, |item| {
                 modify_instance(item, |r| r.lease = Some((LeaseId(1), ttl(9))))
             }),
-            "holds no instance",
+            "has no instance",
         ),
         (
             replace_item(5, |item| {

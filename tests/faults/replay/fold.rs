@@ -11,7 +11,7 @@ use roster::{
         self, Applied, Change, CommandReply, Entry, FieldProblem, Outcome, RegisterEffect, Registry, Rejection,
         RenewalOutcome, Settings, State,
     },
-    wire::snapshot::write_item,
+    wire::snapshot::state_hash,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -79,14 +79,7 @@ pub(super) fn fold(log: &[&NodeLog], asked: &BTreeSet<u64>, options: ReplayOptio
 
 /// Returns the hash that GetStateHash reports for this state, in hex.
 fn content_hash(state: &State) -> String {
-    let mut bytes = Vec::new();
-    let mut hash = Sha256::new();
-    for item in state.items() {
-        bytes.clear();
-        write_item(&mut bytes, &item);
-        hash.update(&bytes);
-    }
-    hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    state_hash(state).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Fold<'_> {

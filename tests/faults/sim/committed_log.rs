@@ -3,14 +3,10 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use roster::{
-    registry::State,
-    wire::{
-        internal::{LogRecord, log_record::Payload as LogPayload},
-        snapshot::write_item,
-    },
+use roster::wire::{
+    internal::{LogRecord, log_record::Payload as LogPayload},
+    snapshot::state_hash,
 };
-use sha2::{Digest as _, Sha256};
 
 use super::member::Machine;
 use crate::{
@@ -76,18 +72,9 @@ pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
             node: machine.name.clone(),
             applied_index: view.applied.0,
             revision: view.state.revision().as_i64(),
-            hash: hex(&content_hash(&view.state)),
+            hash: hex(&state_hash(&view.state)),
         }));
     }
-}
-
-/// Returns the same hash as GetStateHash.
-fn content_hash(state: &State) -> Vec<u8> {
-    let mut content = Vec::new();
-    for item in state.items() {
-        write_item(&mut content, &item);
-    }
-    Sha256::digest(&content).to_vec()
 }
 
 /// Returns whether a log record contains a client's command. Blank records, tick entries and renewals don't.

@@ -68,7 +68,7 @@ fn append(bytes: &[u8]) -> Verdict {
 fn vote(bytes: &[u8]) -> Verdict {
     message(bytes, |sent: internal::VoteRequest| {
         let vote = codec::vote_from_proto(sent.vote.as_ref());
-        let last = codec::some_log_id(sent.last_log_id.as_ref());
+        let last = codec::optional_log_id_from_proto(sent.last_log_id.as_ref());
         if let Ok(vote) = &vote {
             let again = codec::vote_from_proto(Some(&codec::vote_to_proto(vote)));
             assert_eq!(again.expect("an encoded vote is valid"), *vote);

@@ -58,6 +58,10 @@ impl Removals {
                 () = schedule.wait_until(deadline) => break,
             };
             let error = match message {
+                Ok(Some(ExpiryMessage {
+                    kind: WatchKind::Canceled(error),
+                    ..
+                })) => error,
                 Ok(Some(message)) => {
                     let count = self.on_message(&message, Instant::now());
                     counters.record(count as u64);

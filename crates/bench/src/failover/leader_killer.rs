@@ -66,17 +66,19 @@ impl<B: Backend> LeaderKiller<B> {
     }
 
     async fn run_round(&self) -> Result<Option<Round>, Failure> {
+        self.wait_until_healthy().await?;
+        self.schedule.wait_until(Instant::now() + self.settle_time).await;
+        // The leader may have changed during the wait.
         let Some((index, leader)) = self.wait_until_healthy().await? else {
             return Ok(None);
         };
-        self.schedule.wait_until(Instant::now() + self.settle_time).await;
-        if !self.schedule.is_running() {
-            return Ok(None);
-        }
         self.write_gaps.reset();
         self.renewal_gaps.reset();
         self.kill(index, &leader).await?;
-        self.schedule.wait_until(Instant::now() + self.settle_time).await;
+        // An acknowledgement from before the kill must not count as a recovery.
+        self.schedule
+            .wait_until(Instant::now() + self.settle_time.max(2 * ACK_AGE_MAX))
+            .await;
         let deadline = Instant::now() + HEALTHY_TIMEOUT;
         while self.write_gaps.since_last_ack() > ACK_AGE_MAX || self.renewal_gaps.since_last_ack() > ACK_AGE_MAX {
             if !self.schedule.is_running() {
