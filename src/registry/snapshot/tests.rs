@@ -48,14 +48,14 @@ fn restore(items: Vec<SnapshotItem>) -> Result<State, InvalidSnapshot> {
 }
 
 /// Returns valid snapshot items, with the item at `index` replaced by the result of `change`.
-fn replace_item(index: usize, change: impl FnOnce(SnapshotItem) -> Vec<SnapshotItem>) -> Vec<SnapshotItem> {
+fn replace(index: usize, change: impl FnOnce(SnapshotItem) -> Vec<SnapshotItem>) -> Vec<SnapshotItem> {
     let mut items = valid_items();
     let item = items.remove(index);
     items.splice(index..index, change(item));
     items
 }
 
-fn modify_instance(item: SnapshotItem, change: impl FnOnce(&mut Instance)) -> Vec<SnapshotItem> {
+fn modify(item: SnapshotItem, change: impl FnOnce(&mut Instance)) -> Vec<SnapshotItem> {
     let SnapshotItem::Instance(mut record) = item else {
         panic!("expected an instance, got {item:?}");
     };
@@ -143,7 +143,7 @@ fn reader_errors_are_returned() {
 #[test]
 fn contradictory_items_are_rejected() {
     let state_at = |revision: u64, next: u64| {
-        replace_item(0, |_| {
+        replace(0, |_| {
             vec![SnapshotItem::State {
                 revision: Revision(revision),
                 clock: LeaseTime(1_000_000_000),
@@ -166,9 +166,9 @@ fn contradictory_items_are_rejected() {
     let day = 24 * 60 * 60 * 1_000_000_000_u64;
     let cases: Vec<(Vec<SnapshotItem>, &str)> = vec![
         (Vec::new(), "no items"),
-        (replace_item(0, |_| Vec::new()), "missing state item"),
+        (replace(0, |_| Vec::new()), "missing state item"),
         (
-            replace_item(1, |item| vec![valid_items().remove(0), item]),
+            replace(1, |item| vec![valid_items().remove(0), item]),
             "duplicate state item",
         ),
         (state_at(99, 0), "invalid next lease id"),
@@ -176,66 +176,57 @@ fn contradictory_items_are_rejected() {
         (state_at(99, 2), "never assigned"),
         (state_at(u64::MAX, 99), "is too large"),
         (state_at(3, 99), "at revision 3"),
-        (replace_item(1, |_| Vec::new()), "which doesn't exist"),
-        (replace_item(2, |item| vec![item.clone(), item]), "out of order"),
+        (replace(1, |_| Vec::new()), "which doesn't exist"),
+        (replace(2, |item| vec![item.clone(), item]), "out of order"),
         (
-            replace_item(2, |_| vec![lease(2, true, u64::MAX)]),
+            replace(2, |_| vec![lease(2, true, u64::MAX)]),
             "more than one TTL ahead",
         ),
-        (replace_item(2, |_| vec![lease(2, false, 0)]), ""),
-        (replace_item(1, |_| vec![lease(1, true, 0)]), "different TTLs"),
-        (replace_item(1, |_| vec![lease(0, false, 0)]), "never assigned"),
-        (replace_item(3, |_| vec![lease(1 << 62, true, 0)]), "never assigned"),
-        (replace_item(3, |_| vec![lease(1 << 63, false, 0)]), "never assigned"),
+        (replace(2, |_| vec![lease(2, false, 0)]), ""),
+        (replace(1, |_| vec![lease(1, true, 0)]), "different TTLs"),
+        (replace(1, |_| vec![lease(0, false, 0)]), "never assigned"),
+        (replace(3, |_| vec![lease(1 << 62, true, 0)]), "never assigned"),
+        (replace(3, |_| vec![lease(1 << 63, false, 0)]), "never assigned"),
         (
-            replace_item(3, |item| vec![item, lease(u64::MAX, false, 0)]),
+            replace(3, |item| vec![item, lease(u64::MAX, false, 0)]),
             "never assigned",
         ),
-        (replace_item(5, |_| Vec::new()), "has no instance"),
-        (replace_item(5, |item| vec![item.clone(), item]), "out of order"),
-        (replace_item(5, |item| vec![item, lease(3, false, 0)]), "out of order"),
+        (replace(5, |_| Vec::new()), "has no instance"),
+        (replace(5, |item| vec![item.clone(), item]), "out of order"),
+        (replace(5, |item| vec![item, lease(3, false, 0)]), "out of order"),
         (
-            replace_item(5, |item| {
-                modify_instance(item, |r| r.lease = Some((LeaseId(1), ttl(9))))
-            }),
+            replace(5, |item| modify(item, |r| r.lease = Some((LeaseId(1), ttl(9))))),
             "has no instance",
         ),
         (
-            replace_item(5, |item| {
-                modify_instance(item, |r| r.lease = Some((LeaseId(7), ttl(9))))
-            }),
+            replace(5, |item| modify(item, |r| r.lease = Some((LeaseId(7), ttl(9))))),
             "which doesn't exist",
         ),
         (
-            replace_item(6, |item| {
-                modify_instance(item, |r| r.lease = Some((LeaseId(2), ttl(3))))
-            }),
+            replace(6, |item| modify(item, |r| r.lease = Some((LeaseId(2), ttl(3))))),
             "has multiple instances",
         ),
         (
-            replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(0))),
+            replace(6, |item| modify(item, |r| r.create_revision = Revision(0))),
             "at revision",
         ),
         (
-            replace_item(6, |item| modify_instance(item, |r| r.create_revision = Revision(90))),
+            replace(6, |item| modify(item, |r| r.create_revision = Revision(90))),
             "at revision",
         ),
-        (replace_item(8, |item| vec![item.clone(), item]), "out of order"),
+        (replace(8, |item| vec![item.clone(), item]), "out of order"),
+        (replace(8, |item| vec![valid_items().remove(6), item]), "out of order"),
         (
-            replace_item(8, |item| vec![valid_items().remove(6), item]),
-            "out of order",
-        ),
-        (
-            replace_item(8, |item| vec![item, fence("web/b", 0)]),
+            replace(8, |item| vec![item, fence("web/b", 0)]),
             "both a record and a fence",
         ),
         (
-            replace_item(9, |_| vec![fence("old/b", 2 * day)]),
+            replace(9, |_| vec![fence("old/b", 2 * day)]),
             "exceeds the maximum lifetime",
         ),
-        (replace_item(10, |item| vec![item.clone(), item]), "duplicate request"),
+        (replace(10, |item| vec![item.clone(), item]), "duplicate request"),
         (
-            replace_item(10, |item| vec![item, fence("old/c", 0)]),
+            replace(10, |item| vec![item, fence("old/c", 0)]),
             "after the request items",
         ),
     ];
@@ -258,7 +249,7 @@ fn assert_restore_result(items: Vec<SnapshotItem>, problem: &str) {
 
 #[test]
 fn too_many_fences_are_rejected() {
-    let items = replace_item(0, |item| match item {
+    let items = replace(0, |item| match item {
         SnapshotItem::State {
             revision,
             clock,

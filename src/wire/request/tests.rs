@@ -341,7 +341,7 @@ fn update_ignores_unset_fields() {
 fn invalid_selectors_are_rejected() {
     use v1::selector::Scope;
     type Change = fn(&mut v1::Selector);
-    fn single_match(field: &str, op: i32, values: &[&str]) -> Vec<v1::Match> {
+    fn matcher(field: &str, op: i32, values: &[&str]) -> Vec<v1::Match> {
         vec![v1::Match {
             field: field.into(),
             op,
@@ -385,43 +385,28 @@ fn invalid_selectors_are_rejected() {
         ),
         (|s| s.namespace = "-".into(), "selector.namespace"),
         (
-            |s| s.matches = single_match("colour", 1, &["red"]),
+            |s| s.matches = matcher("colour", 1, &["red"]),
             "selector.matches[0].field",
         ),
         (
-            |s| s.matches = single_match("metadata.", 1, &["red"]),
+            |s| s.matches = matcher("metadata.", 1, &["red"]),
             "selector.matches[0].field",
         ),
+        (|s| s.matches = matcher("zone", 0, &["a"]), "selector.matches[0].op"),
+        (|s| s.matches = matcher("zone", 4, &["a"]), "selector.matches[0].op"),
+        (|s| s.matches = matcher("zone", 1, &[]), "selector.matches[0].values"),
+        (|s| s.matches = matcher("zone", 2, &[]), "selector.matches[0].values"),
+        (|s| s.matches = matcher("zone", 3, &["a"]), "selector.matches[0].values"),
         (
-            |s| s.matches = single_match("zone", 0, &["a"]),
-            "selector.matches[0].op",
-        ),
-        (
-            |s| s.matches = single_match("zone", 4, &["a"]),
-            "selector.matches[0].op",
-        ),
-        (
-            |s| s.matches = single_match("zone", 1, &[]),
+            |s| s.matches = matcher("zone", 1, &["a"; 257]),
             "selector.matches[0].values",
         ),
         (
-            |s| s.matches = single_match("zone", 2, &[]),
-            "selector.matches[0].values",
-        ),
-        (
-            |s| s.matches = single_match("zone", 3, &["a"]),
-            "selector.matches[0].values",
-        ),
-        (
-            |s| s.matches = single_match("zone", 1, &["a"; 257]),
-            "selector.matches[0].values",
-        ),
-        (
-            |s| s.matches = single_match("status", 1, &["UP", "sideways"]),
+            |s| s.matches = matcher("status", 1, &["UP", "sideways"]),
             "selector.matches[0].values[1]",
         ),
         (
-            |s| s.matches = (0..33).flat_map(|_| single_match("zone", 3, &[])).collect(),
+            |s| s.matches = (0..33).flat_map(|_| matcher("zone", 3, &[])).collect(),
             "selector.matches",
         ),
     ];

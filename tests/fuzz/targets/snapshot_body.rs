@@ -17,7 +17,7 @@ use super::{Verdict, log_record, sample};
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let state = State::from_items::<DecodeError>(ItemReader::new(bytes));
     if let Ok(state) = &state {
-        assert_invariants(&state);
+        assert_invariants(state);
         let written = body(state.items());
         let again =
             State::from_items::<DecodeError>(ItemReader::new(written.as_slice())).expect("an encoded state is valid");
