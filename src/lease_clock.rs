@@ -34,7 +34,7 @@ impl LeaseClock {
     /// The interval between tick entries while leases exist and nothing else is written.
     pub const TICK_INTERVAL: Duration = Duration::from_millis(200);
 
-    /// Starts the clock of a new term. `base` is the state machine's lease time after it has applied the term's blank
+    /// Starts the lease clock for a new term. `base` is the lease time after applying the leader's initial no-op
     /// entry.
     #[must_use]
     pub fn begin(base: LeaseTime, now: MonotonicTime) -> Self {

@@ -68,6 +68,8 @@ impl DeregisterArgs {
         let key = instance::format_key(&key);
         session.output.line(&if response.existed {
             format!("deregistered {key}")
+        } else if let Some(lease) = self.lease {
+            format!("{key} was not registered with lease {lease}")
         } else {
             format!("{key} was not registered")
         })

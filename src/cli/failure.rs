@@ -115,18 +115,20 @@ fn advice(error: &Error) -> Option<&'static str> {
             Reason::LeaderChanged | Reason::ShuttingDown | Reason::NotReady | Reason::Overloaded => Some("try again"),
             Reason::TooStale => Some("increase --max-age, or read without --stale"),
             Reason::InstanceNotFound => Some("`roster list` shows the registered instances"),
-            Reason::LeaseNotFound => Some("`roster lease list` shows the leases; if it has expired, register again"),
+            Reason::LeaseNotFound => {
+                Some("`roster lease list` shows active leases; if the lease expired, register again")
+            }
             Reason::LeaseExists => Some("use another id, or the TTL of the existing lease"),
             Reason::RevisionMismatch => Some("read the record again, and retry with its current revision"),
             Reason::Fenced => Some(
                 "the instance was deregistered, or a newer process has registered it; restart this process, or use \
                  `--incarnation $(date +%s%N)`",
             ),
-            Reason::RevisionInFuture => Some("check that the position is from this cluster"),
+            Reason::RevisionInFuture => Some("check that the requested revision came from this cluster"),
             Reason::TooManyInstances | Reason::TooManyLeases => {
                 Some("remove unused instances or leases, or increase the limit with `roster cluster settings`")
             }
-            Reason::DiskFull => Some("free space on the nodes' disks, or deregister instances"),
+            Reason::DiskFull => Some("free up disk space on the nodes, or deregister instances"),
             Reason::TokenInvalid | Reason::NotAllowed => Some("ask the administrator of the cluster"),
             Reason::MemberNotFound => Some("`roster cluster members` shows the members"),
             Reason::FormatNotActive => {

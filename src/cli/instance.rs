@@ -51,7 +51,7 @@ pub(super) struct InstanceArgs {
     /// Status: STARTING, UP, DRAINING or DOWN [default: UP]
     #[arg(long, value_parser = parse_status)]
     pub(super) status: Option<v1::instance::Status>,
-    /// Number that grows with each restart, so that an old process can't change the record of a newer one [default: the
+    /// Fencing token: increase it on each restart, so that an old process cannot modify the instance [default: the
     /// current time for run and --hold, otherwise 0 = none]
     #[arg(long, value_name = "N")]
     incarnation: Option<i64>,

@@ -32,7 +32,7 @@ Examples:
         /// Time after which the lease expires unless it is renewed, 1s to 24h [default: 15s]
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         ttl: Option<Duration>,
-        /// Id for the lease, 2^62 or greater, so that the grant can be retried [default: the next free id]
+        /// Lease id, at least 2^62; an explicit id makes the grant safe to retry [default: the next free id]
         #[arg(long, value_name = "LEASE", value_parser = parse_lease_id)]
         id: Option<i64>,
     },

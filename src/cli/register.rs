@@ -95,6 +95,7 @@ fn print_response(session: &mut Session, response: &v1::RegisterResponse) -> Res
     let outcome = match response.outcome() {
         v1::register_response::Outcome::Created => "created",
         v1::register_response::Outcome::Changed => "changed",
+        v1::register_response::Outcome::Unchanged if instance.lease_id == 0 => "unchanged",
         v1::register_response::Outcome::Unchanged => "unchanged, lease renewed",
         v1::register_response::Outcome::TookOver => "taken over",
         v1::register_response::Outcome::Unspecified => "done",

@@ -17,7 +17,7 @@ use super::{
 /// The options that all reads share.
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct ReadArgs {
-    /// Read the state of a single node, which also works without a quorum
+    /// Read the node's local state, which may be stale; works without a quorum
     #[arg(long)]
     pub(super) stale: bool,
     /// Fail if the state may be older than this
@@ -92,7 +92,7 @@ pub(super) struct SelectArgs {
     metadata: Vec<v1::Match>,
     #[command(flatten)]
     pub(super) read: ReadArgs,
-    /// Position to continue from: list waits until the node has reached it, watch starts after it
+    /// Position from an earlier response: `list` returns a state at least this new, `watch` resumes after it
     #[arg(long, value_name = "CLUSTER:REVISION")]
     pub(super) after: Option<PositionArg>,
 }

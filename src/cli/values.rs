@@ -8,7 +8,8 @@ use super::failure::Failure;
 
 /// Parses a duration, such as `15s`, `1m30s` or `250ms`.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|_| format!("invalid duration {text:?}: expected 15s, 1m30s or 250ms"))
+    humantime::parse_duration(text)
+        .map_err(|_| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
 }
 
 /// Parses a duration greater than zero, for timeouts.

@@ -71,8 +71,8 @@ impl WaitArgs {
             return Failure::Unavailable(format!("cannot watch {service}: no response within {timeout}"));
         }
         Failure::Failed(format!(
-            "too few serving instances of {service} after {timeout}: {}, expected {count}; increase --timeout to wait \
-             longer",
+            "too few serving instances of {service} after {timeout}: found {}, expected {count}; increase --timeout \
+             to wait longer",
             watcher.view().len()
         ))
     }

@@ -170,7 +170,7 @@ impl StepPrinter {
                 v1::reset::Reason::Unspecified => "unknown reason",
             };
             let action = if self.has_printed {
-                "printing the differences from a new snapshot"
+                "printing the differences since the last output"
             } else {
                 "printing all instances"
             };

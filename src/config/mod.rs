@@ -44,7 +44,7 @@ pub struct Settings {
     /// Names and peer addresses of all initial nodes, in the same order on each; ignored once the node has data
     #[arg(long, env = "ROSTER_INITIAL_CLUSTER", value_name = "NAME=HOST:PORT,…")]
     pub initial_cluster: Option<String>,
-    /// Allow addresses other than loopback, although nothing is encrypted or authenticated
+    /// Allow non-loopback addresses; traffic is neither encrypted nor authenticated
     #[arg(long, env = "ROSTER_INSECURE", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub insecure: Option<bool>,
     /// Interval between the leader's heartbeats [default: 100ms]
@@ -56,10 +56,10 @@ pub struct Settings {
     /// Maximum time without a heartbeat before a follower starts an election [default: 450ms]
     #[arg(long, env = "ROSTER_ELECTION_MAX", value_name = "DURATION")]
     pub election_max: Option<String>,
-    /// Log size that triggers a snapshot, or the size of the last snapshot if that is larger [default: 8388608]
+    /// Take a snapshot when log growth reaches both this size and the last snapshot's size [default: 8388608]
     #[arg(long, env = "ROSTER_SNAPSHOT_AFTER_BYTES", value_name = "BYTES")]
     pub snapshot_after_bytes: Option<u64>,
-    /// Number of log records kept behind a snapshot, for followers that were offline [default: 100000]
+    /// Number of log entries to retain after a snapshot, so that slow followers can catch up [default: 100000]
     #[arg(long, env = "ROSTER_LOG_KEPT_RECORDS", value_name = "NUMBER")]
     pub log_kept_records: Option<u64>,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug

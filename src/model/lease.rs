@@ -62,8 +62,8 @@ impl Ttl {
         Duration::from_millis(self.as_ms())
     }
 
-    /// Returns the interval at which the owner should renew the lease. It is a third of the TTL, so that two renewals
-    /// may be lost.
+    /// Returns the interval at which the owner should renew the lease. It is a third of the TTL, so that the lease
+    /// survives one failed renewal.
     #[must_use]
     pub fn renew_after(self) -> Duration {
         self.as_duration() / 3

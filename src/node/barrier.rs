@@ -102,7 +102,7 @@ pub(super) struct Barrier {
     clock: Arc<dyn Clock>,
     freshness: Arc<Freshness>,
     queue: Queue<WaitingRead>,
-    /// The time at which a round is due even if no read is waiting.
+    /// The time at which a round starts even if no read is waiting.
     refresh_at: Instant,
 }
 

@@ -1,9 +1,9 @@
 //! Batches concurrent calls, because a log entry or a round trip costs about the same for one call as for a hundred.
 //!
-//! Calls wait in a [`Queue`]. A batch is due when enough of them are waiting, or when the first one has waited for the
-//! batching window. The queue has one such [`Threshold`] for each number of batches in flight. While none is in flight,
-//! the threshold is capped at the number of calls outstanding when the last batch completed, so a single caller isn't
-//! delayed.
+//! Calls wait in a [`Queue`]. A batch is ready when enough of them are waiting, or when the first one has waited for
+//! the batching window. The queue has one such [`Threshold`] for each number of batches in flight. While none is in
+//! flight, the threshold is capped at the number of calls outstanding when the last batch completed, so a single caller
+//! isn't delayed.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
 //! implement [`Batcher`]. See ADR 11.
@@ -33,7 +33,7 @@ pub(super) trait Batcher {
     /// Waits for new calls. Must be cancel-safe.
     async fn receive(&mut self);
 
-    /// Starts a batch if one is due.
+    /// Starts a batch if one is ready.
     fn next(&mut self, in_flight: usize) -> Next<Self::Output>;
 
     /// Responds to the calls of a completed batch, or requeues them.
@@ -47,7 +47,7 @@ pub(super) trait Batcher {
 pub(super) enum Next<T> {
     /// A batch has started.
     Batch(BoxFuture<'static, T>),
-    /// No batch is due. Poll again after the next event, or at the given time.
+    /// No batch is ready. Poll again after the next event, or at the given time.
     Wait(Option<Instant>),
 }
 
@@ -129,7 +129,7 @@ pub(super) struct Queue<C> {
 }
 
 impl<C: Call> Queue<C> {
-    /// Creates a queue for `capacity` calls, fed by a channel of the same capacity. `thresholds[n]` applies while `n`
+    /// Creates a queue and its input channel, each bounded by `capacity`. `thresholds[n]` applies while `n`
     /// batches are in flight, so the number of thresholds limits the batches in flight.
     pub(super) fn new(capacity: usize, thresholds: &'static [Threshold]) -> (Self, Sender<C>) {
         let (sender, incoming) = mpsc::channel(capacity);
@@ -179,7 +179,7 @@ impl<C: Call> Queue<C> {
         self.waiting.iter().map(|(_, call)| call)
     }
 
-    /// Returns when the next batch is due. Returns `None` if no call waits, or too many batches are in flight.
+    /// Returns when the next batch is ready. Returns `None` if no call waits, or too many batches are in flight.
     pub(super) fn due(&self, in_flight: usize) -> Option<Instant> {
         let &(arrived_at, _) = self.waiting.front()?;
         let &Threshold { size, window_ms } = self.thresholds.get(in_flight)?;

@@ -39,15 +39,15 @@ pub enum NodeError {
     /// The deadline passed after the write was proposed and before it was applied. The write may still take effect.
     #[error("the deadline passed during the write, which may still be applied")]
     OutcomeUnknown,
-    /// An earlier attempt of the write took effect, but its outcome is no longer remembered.
-    #[error("an earlier attempt of this write was applied, but its outcome is no longer remembered")]
+    /// An earlier attempt of the write took effect, but its outcome is no longer available.
+    #[error("an earlier attempt of this write was applied, but its outcome is no longer available")]
     OutcomeForgotten,
     /// The quorum was lost after the write had been proposed, and wasn't restored before the deadline. The write may
     /// still take effect.
     #[error("the quorum was lost during the write, which may still be applied")]
     QuorumLost,
     /// The node's local state is older than the caller accepts, and the node couldn't update it in time.
-    #[error("this node's state is {}, but the request accepts at most {max_age:?}", describe_age(*age))]
+    #[error("this node's state is {}, but the requested maximum age is {max_age:?}", describe_age(*age))]
     TooStale {
         /// An upper bound of the state's age. `None` if the node hasn't heard from a quorum since it started.
         age: Option<Duration>,
@@ -81,7 +81,7 @@ pub enum NodeError {
         limit: usize,
     },
     /// No quorum of the voters has free disk space. Nothing was proposed.
-    #[error("too few nodes have free disk space")]
+    #[error("not enough free disk space on a quorum of nodes")]
     DiskFull,
 }
 

@@ -82,7 +82,7 @@ impl Node {
     }
 }
 
-/// Logs a forwarded call that can't be decoded, which only a bug on one of the two nodes can cause. `Overloaded`
+/// Logs an undecodable forwarded call, which indicates a bug. Returning `Overloaded`
 /// tells the other node that nothing was applied, and keeps it from trying again.
 fn decode_failure(from: NodeId, error: &impl Display) -> Failure {
     tracing::error!(node = %from, %error, "cannot decode forwarded call");

@@ -415,7 +415,7 @@ fn check_revision_reached(requested: Revision, state: &State) -> Result<(), Node
     }
 }
 
-/// Returns the time until which a call waits for a leader and a quorum.
+/// Returns the deadline for finding a leader and a quorum.
 fn quorum_deadline(deadline: Instant) -> Instant {
     deadline.min(Instant::now() + QUORUM_WAIT_TIMEOUT)
 }

@@ -83,9 +83,9 @@ impl Call for WaitingRenewals {
     }
 }
 
-/// The conditions under which a call may be proposed, and the channel for its result.
+/// A queued call's preconditions and response channel.
 struct Caller<T> {
-    /// The term that this node must lead, or `None` for any term.
+    /// If set, the call is proposed only while this node is leader in this term.
     term: Option<Term>,
     /// The deadline on the node's [`Clock`], which includes suspended time.
     propose_by: Duration,
@@ -319,7 +319,7 @@ impl Proposer {
         }
     }
 
-    /// Rejects the waiting calls that must not be proposed.
+    /// Rejects queued calls whose preconditions no longer hold.
     fn reject_calls(&mut self, has_quorum: bool) {
         let (leader_term, now) = (self.lead.as_ref().map(|lead| lead.term), self.clock.now());
         // Without a quorum, this node knows nothing about the other disks, and another node may lead by now.
@@ -368,7 +368,7 @@ impl Proposer {
         Some(self.raft.next_deadline()?.since(self.lead.as_ref()?.clock.reading()))
     }
 
-    /// Collects the calls for one entry, assigns its lease timestamp and proposes it.
+    /// Batches queued calls into one entry with a lease timestamp, and proposes the entry.
     fn propose_entry(&mut self) -> BoxFuture<'static, FinishedEntry> {
         let renewals = self.renewals.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(renewals.iter().map(|(ids, _)| ids));

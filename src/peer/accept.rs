@@ -59,7 +59,7 @@ pub(crate) struct Acceptor {
     options: AcceptOptions,
     permits: Arc<Semaphore>,
     /// The signals that evict the pending connections, oldest first.
-    evictions: VecDeque<Weak<Notify>>,
+    close_signals: VecDeque<Weak<Notify>>,
     logged_at: Option<Instant>,
 }
 
@@ -69,7 +69,7 @@ impl Acceptor {
             listener,
             options,
             permits: Arc::new(Semaphore::new(options.max_connections)),
-            evictions: VecDeque::new(),
+            close_signals: VecDeque::new(),
             logged_at: None,
         }
     }
@@ -84,7 +84,7 @@ impl Acceptor {
                 Err(error) => {
                     if self.logged_at.is_none_or(|time| time.elapsed() > LOG_INTERVAL) {
                         self.logged_at = Some(Instant::now());
-                        tracing::warn!(%error, "could not accept a connection: check the limit of open files");
+                        tracing::warn!(%error, "cannot accept a connection: check the file descriptor limit");
                     }
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
@@ -93,12 +93,16 @@ impl Acceptor {
         let permit = self.acquire_permit().await?;
         // If the connection is already broken, reading from it returns the error.
         let _ = stream.set_nodelay(true);
-        let eviction = Arc::new(Notify::new());
+        let close_signal = Arc::new(Notify::new());
         if self.options.evict_pending {
-            self.evictions.retain(|eviction| eviction.strong_count() > 0);
-            self.evictions.push_back(Arc::downgrade(&eviction));
+            self.close_signals
+                .retain(|close_signal| close_signal.strong_count() > 0);
+            self.close_signals.push_back(Arc::downgrade(&close_signal));
         }
-        let timeout = tokio::time::timeout(self.options.preface_timeout, async move { eviction.notified().await });
+        let timeout = tokio::time::timeout(
+            self.options.preface_timeout,
+            async move { close_signal.notified().await },
+        );
         Some(Connection {
             stream,
             preface_timeout: Some(future::maybe_done(timeout.map(drop).boxed())),
@@ -112,7 +116,8 @@ impl Acceptor {
         if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
             return Some(permit);
         }
-        let oldest = std::iter::from_fn(|| self.evictions.pop_front()).find_map(|eviction| eviction.upgrade())?;
+        let oldest =
+            std::iter::from_fn(|| self.close_signals.pop_front()).find_map(|close_signal| close_signal.upgrade())?;
         oldest.notify_one();
         let permit = Arc::clone(&self.permits).acquire_owned();
         tokio::time::timeout(PERMIT_TIMEOUT, permit).await.ok()?.ok()

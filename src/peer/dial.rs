@@ -200,7 +200,7 @@ impl Peers {
         let calls = others.map(async |member| {
             self.set_address(member.node_id, &member.peer_address);
             if let Err(error) = self.greet(member.node_id).await {
-                tracing::debug!(member = %member.name, %error, "could not notify a member of this node's restart");
+                tracing::debug!(member = %member.name, %error, "cannot notify a member of this node's restart");
             }
         });
         futures_util::future::join_all(calls).await;

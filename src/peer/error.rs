@@ -10,7 +10,7 @@ pub enum PeerError {
     #[error("not sent: {0}")]
     NotSent(String),
     /// The request was not sent, because too many others are waiting or in progress. It had no effect.
-    #[error("not sent: too many pending requests to this node")]
+    #[error("not sent: too many pending requests to the peer")]
     Full,
     /// The connection broke after the request was sent. Its outcome is unknown.
     #[error("connection broke before the response arrived")]

@@ -1,5 +1,5 @@
 //! Tracks the progress of the state machine: the applied index, the latest term, the next lease deadline, and whether a
-//! snapshot is due.
+//! snapshot is needed.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +20,7 @@ use crate::{
 
 /// The number of renewals that triggers a snapshot. Renewals are small in the log but slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
-/// While disk space is low, a snapshot is due as soon as it would free this many bytes, or the size of the last
+/// While disk space is low, a snapshot is needed as soon as it would free this many bytes, or the size of the last
 /// snapshot divided by [`RECLAIM_MIN_DIVISOR`], whichever is more.
 const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
@@ -41,10 +41,10 @@ pub(super) struct ApplyProgress {
     applied_index: Mutex<AppliedIndex>,
 }
 
-/// The log growth since the last snapshot was started. It determines when the next one is due.
+/// The log growth since the last snapshot was started. It determines when the next one is needed.
 #[derive(Debug, Default)]
 struct LogGrowth {
-    /// The number of bytes of log after which a snapshot is due, unless the last snapshot is larger.
+    /// The number of bytes of log after which a snapshot is needed, unless the last snapshot is larger.
     threshold_bytes: u64,
     log_bytes: u64,
     renewals: u64,
@@ -108,7 +108,7 @@ struct AppliedIndex {
 }
 
 impl ApplyProgress {
-    /// A snapshot is due after `snapshot_after_bytes` of log, or after
+    /// A snapshot is needed after `snapshot_after_bytes` of log, or after
     /// the size of the last snapshot if that is larger.
     pub(super) fn new(snapshot_after_bytes: u64) -> Self {
         let growth = LogGrowth {
@@ -228,7 +228,7 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Records that a snapshot ran out of disk space. Restores the growth counters and defers the next attempt.
+    /// Handles a snapshot aborted by a full disk. Restores the log growth counters and defers the next attempt.
     pub(super) fn snapshot_aborted(&self) {
         let mut growth = self.growth.lock();
         let counters = growth.in_progress.take().unwrap_or_default();
@@ -246,7 +246,7 @@ impl ApplyProgress {
         growth.last_snapshot_bytes + growth.log_bytes + in_progress
     }
 
-    /// Sets whether disk space is low, which makes snapshots due earlier.
+    /// Sets whether disk space is low, which lowers the snapshot threshold.
     pub(super) fn set_low_space(&self, low: bool) {
         let mut growth = self.growth.lock();
         growth.low_space = low;
@@ -259,7 +259,7 @@ impl ApplyProgress {
         }
     }
 
-    /// Waits until a snapshot is due. Until one is started, further calls return immediately.
+    /// Waits until a snapshot is needed. Until one is started, further calls return immediately.
     pub(super) async fn snapshot_due(&self) {
         while !self.growth.lock().is_due() {
             self.snapshot_due.notified().await;

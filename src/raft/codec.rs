@@ -75,7 +75,7 @@ fn newer_version_message(format: Option<&Format>) -> String {
     const VERSION: &str = env!("CARGO_PKG_VERSION");
     match format.filter(|format| format.number > FORMAT) {
         Some(Format { number, version }) => format!(
-            "cannot read format {number}, in use since {version}: this is version {VERSION}. \
+            "cannot read format {number}, introduced in {version}: this is version {VERSION}. \
              Start {version} or newer; the data is intact"
         ),
         None => format!(
@@ -238,7 +238,7 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
         _ => Membership::default(),
     };
     if membership_log_id > last_log_id {
-        return invalid("invalid snapshot: its configuration is newer than its last record");
+        return invalid("invalid snapshot: membership log id is greater than the last log id");
     }
     Ok(SnapshotMeta {
         last_log_id,
@@ -246,7 +246,7 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
     })
 }
 
-/// Encodes a record. The log and the messages to followers contain the same bytes.
+/// Encodes an entry. The log and the messages to followers contain the same bytes.
 pub(super) fn record_to_bytes(record: &Record) -> Bytes {
     use internal::log_record::Payload as Proto;
     let encode = |payload: Proto| {
@@ -259,12 +259,12 @@ pub(super) fn record_to_bytes(record: &Record) -> Bytes {
     };
     match &record.payload {
         EntryPayload::Blank => encode(Proto::Blank(internal::Blank {})),
-        EntryPayload::Normal(entry) => entry.record(|entry| encode(Proto::Entry(entry))),
+        EntryPayload::Normal(entry) => entry.get_or_encode(|entry| encode(Proto::Entry(entry))),
         EntryPayload::Membership(membership) => encode(Proto::Membership(membership_to_proto(membership))),
     }
 }
 
-/// Decodes a record's id, even if a newer version wrote the record.
+/// Decodes an entry's id, even if a newer version wrote the entry.
 pub(super) fn record_id(bytes: &[u8]) -> Result<LogId, CodecError> {
     let record = internal::LogRecord::decode(bytes)?;
     Ok(log_id(
@@ -310,7 +310,7 @@ pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, CodecError> {
         Some(Proto::Blank(internal::Blank {})) => EntryPayload::Blank,
         Some(Proto::Entry(entry)) => EntryPayload::Normal(LogEntry::from_record(log::entry_from_proto(entry)?, bytes)),
         Some(Proto::Membership(membership)) => EntryPayload::Membership(membership_from_proto(membership)?),
-        None => return invalid(format!("unknown payload of record {id}")),
+        None => return invalid(format!("unknown payload type in entry {id}")),
     };
     Ok(Record::new(id, payload))
 }
@@ -324,7 +324,7 @@ pub(super) fn append_request_to_proto(request: &AppendEntriesRequest<TypeConfig>
     }
 }
 
-/// Decodes an AppendEntries request and validates openraft's preconditions: the vote is a leader's, and the records are
+/// Decodes an AppendEntries request and validates openraft's preconditions: the vote is a leader's, and the entries are
 /// consecutive, ordered by id, and not from a later term than the leader's.
 pub(super) fn append_request_from_proto(
     request: internal::AppendRequest,
@@ -340,12 +340,12 @@ pub(super) fn append_request_from_proto(
         let id = entry.log_id;
         let is_consecutive = id.index() == last.map_or(0, |last| last.index() + 1) && Some(id) > last;
         if !is_consecutive {
-            return invalid(format!("invalid append: record {id} doesn't follow {last:?}"));
+            return invalid(format!("invalid append: entry {id} is not contiguous with {last:?}"));
         }
         last = Some(id);
     }
     if last.is_some_and(|last| last.committed_leader_id().term > vote.leader_id.term) {
-        return invalid("invalid append: a record has a later term than the leader");
+        return invalid("invalid append: entry term is greater than the leader's term");
     }
     Ok(AppendEntriesRequest {
         vote,
@@ -473,7 +473,7 @@ mod tests {
         assert_eq!(
             error_message(vec![record_to_bytes(&set_format), newer.clone()]),
             format!(
-                "cannot read format {}, in use since 9.8.7: this is version {version}. \
+                "cannot read format {}, introduced in 9.8.7: this is version {version}. \
                  Start 9.8.7 or newer; the data is intact",
                 FORMAT + 1
             )

@@ -1,11 +1,11 @@
-//! Delays commit notices briefly, so that they can be merged with the records that follow them.
+//! Delays commit notices briefly, so that they can be merged with the entries that follow them.
 //!
-//! openraft informs each follower immediately when the commit index advances. If there are no records to send, it sends
-//! an append without records, which is called a commit notice here. When a client writes sequentially,
-//! every second message is a notice, although the next records follow within a millisecond and carry the same commit
+//! openraft informs each follower immediately when the commit index advances. If there are no entries to send, it sends
+//! an append without entries, which is called a commit notice here. When a client writes sequentially,
+//! every second message is a notice, although the next entries follow within a millisecond and carry the same commit
 //! index.
 //!
-//! A notice therefore waits for the next records, but only if records closely followed the last few notices. In a
+//! A notice therefore waits for the next entries, but only if entries closely followed the last few notices. In a
 //! quiet cluster, notices are sent immediately, so that a follower's watchers see no delay. Neither do clients that
 //! write to one node and then read from another.
 
@@ -20,9 +20,9 @@ use tokio::time::Instant;
 
 use super::types::TypeConfig;
 
-/// The maximum time that a commit notice (an empty append) is delayed. Timer resolution may double it.
+/// The maximum delay for an append that only carries the commit index. Timer granularity may add 1 ms.
 const NOTICE_DELAY_MAX: Duration = Duration::from_millis(1);
-/// Commit notices are delayed only after new records have closely followed this many notices in a row.
+/// Commit notices are delayed only after new entries have closely followed this many notices in a row.
 const STREAK_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -32,11 +32,11 @@ struct NoticeMerger<S> {
     input: Fuse<S>,
     /// Set once the first append has been sent. That append probes the follower's log, so it is never delayed.
     started: bool,
-    /// The time of the first commit notice since records were last sent.
+    /// The time of the first commit notice since entries were last sent.
     first_notice_at: Option<Instant>,
     /// The commit notice that is being delayed, if any.
     pending_notice: Option<Append>,
-    /// The number of consecutive notices that were followed by records within `NOTICE_DELAY_MAX`.
+    /// The number of consecutive notices that were followed by entries within `NOTICE_DELAY_MAX`.
     streak: u32,
 }
 
@@ -105,7 +105,7 @@ mod tests {
     const SHORT_GAP: Duration = Duration::from_micros(400);
     const LONG_GAP: Duration = Duration::from_millis(20);
 
-    /// Returns an append with the commit index `committed`, and with the record after `last` if `with_record` is set.
+    /// Returns an append with the commit index `committed`, and with the entry after `last` if `with_record` is set.
     fn append(last: u64, with_record: bool, committed: u64) -> Append {
         let record = Record::new(log_id(1, last + 1), EntryPayload::Blank);
         AppendEntriesRequest {
@@ -151,7 +151,7 @@ mod tests {
         }
 
         /// Creates a stream that has started to delay notices. Returns the stream and the index of its last
-        /// record. The follower knows that this record is committed.
+        /// entry. The follower knows that this entry is committed.
         async fn start_with_delay_active() -> (Self, u64) {
             let mut stream = Self::start().await;
             let last = u64::from(STREAK_MIN);
@@ -169,7 +169,7 @@ mod tests {
             self.input.send(append).expect("the stream is open");
         }
 
-        /// Returns the record count and commit index of each append emitted so far. Doesn't advance the clock.
+        /// Returns the entry count and commit index of each append emitted so far. Doesn't advance the clock.
         async fn drain(&mut self) -> Vec<(usize, u64)> {
             // Let the stream's task run. The clock is paused.
             for _ in 0..10 {

@@ -32,7 +32,7 @@ pub enum DiskSpace {
     /// The disk has enough free space.
     #[default]
     Enough,
-    /// The node takes snapshots early and purges all log records that they cover.
+    /// The node takes snapshots early and purges all log entries that they cover.
     Low,
     /// The disk is nearly full. The leader rejects writes that add data unless a quorum of the voters has space.
     Full,

@@ -2,9 +2,9 @@
 //! the same indexes. Otherwise, nodes of different versions would disagree.
 //!
 //! ```text
-//! log.bin        records, each prefixed with its length (u32, little-endian)
+//! log.bin        entries, each prefixed with its length (u32, little-endian)
 //! snapshot.bin   a snapshot file of the state in the middle of that log
-//! hashes.txt     one line per record: its index and the hash of the resulting state
+//! hashes.txt     one line per entry: its index and the hash of the resulting state
 //! ```
 //!
 //! The test also writes the files of the current version again and compares them. If they differ, the contents of the
@@ -113,7 +113,7 @@ impl Recording {
         Self { log, snapshot, hashes }
     }
 
-    /// Returns the log's encoded records.
+    /// Returns the log's encoded entries.
     fn records(&self) -> Vec<Bytes> {
         let (mut rest, mut records) = (self.log.as_slice(), Vec::new());
         while let Some((length, tail)) = rest.split_first_chunk() {
@@ -133,7 +133,7 @@ impl Recording {
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
         let mut file = store.receive("golden", 1, self.snapshot.len() as u64).unwrap();
         file.write_all(&self.snapshot).unwrap();
-        let (meta, state) = snapshot::read(&file.verified().unwrap(), &Fatal::default()).unwrap();
+        let (meta, state) = snapshot::read(&file.verify_and_sync().unwrap(), &Fatal::default()).unwrap();
         let rest: Vec<Record> = records
             .into_iter()
             .skip_while(|record| Some(record.log_id) <= meta.last_log_id)
@@ -329,7 +329,7 @@ fn entries() -> Vec<(u64, Vec<WriteRequest>)> {
         (3, vec![grant(Some(chosen_id), 40_000), register("x", 0, shared(3))]),
         (4, vec![change_settings(), set_format, register("x", 0, shared(1))]),
         (4, vec![register("e", 0, lease), register("f", 0, lease), grant(None, 5_000), register("g", 0, permanent)]),
-        // The instances' own leases expire.
+        // The instances' dedicated leases expire.
         (9, vec![revoke(), revoke()]),
         (9, vec![register_if_revision(0), deregister("d", Some(99), None)]),
         (80, vec![register("a", 6, permanent), batch(BatchHold::Permanent(true)), minimal_register()]),

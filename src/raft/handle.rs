@@ -49,7 +49,7 @@ use crate::{
     wire::log::Proposal,
 };
 
-/// The delay before a snapshot that is still due is requested again.
+/// The delay between attempts to trigger a snapshot.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The interval at which the peers' acknowledgements are stored.
 const ACK_STORE_INTERVAL: Duration = Duration::from_secs(1);
@@ -488,8 +488,8 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Starts a snapshot whenever one is due, unless the disk lacks the space for it. openraft ignores requests while it
-/// builds a snapshot, so this task repeats the request as long as a snapshot is due.
+/// Starts a snapshot whenever one is needed, unless the disk lacks the space for it. openraft ignores requests while it
+/// builds a snapshot, so this task repeats the request as long as a snapshot is needed.
 async fn take_snapshots(core: Core, progress: Arc<ApplyProgress>, snapshots: SnapshotStore, hub: Arc<Hub>) {
     let mut deferred = false;
     let mut size_cache = None;

@@ -85,7 +85,7 @@ pub(super) async fn track(
                 Err(_) => break,
             },
             _ = ticks.tick() => {}
-            // The leader can become known without a change of the metrics: after a restart, they already report the
+            // Leader contact may not change the Raft metrics: after a restart, the metrics already report the
             // leader that this node last voted for.
             () = leader_contact.new_contact() => {}
             changed = term_start.changed() => if changed.is_err() { break },

@@ -1,4 +1,4 @@
-//! Implements openraft's log storage on top of [`LogStorage`], which stores log records and the vote as bytes.
+//! Implements openraft's log storage on top of [`LogStorage`], which stores log entries and the vote as bytes.
 
 use std::{
     fmt::Debug,
@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use super::{
     codec::{self, CodecError},
     fatal::Fatal,
-    tail::Tail,
+    tail::EntryCache,
     types::{LogId, Record, TypeConfig, Vote},
 };
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
     wire::internal,
 };
 
-/// The maximum encoded size of the records that one read returns. A single record may exceed it. This also limits
+/// The maximum encoded size of the entries that one read returns. A single entry may exceed it. This also limits
 /// the size of an append to a follower.
 const READ_MAX_BYTES: usize = 2 << 20;
 
@@ -38,7 +38,7 @@ const READ_MAX_BYTES: usize = 2 << 20;
 #[derive(Clone, Debug)]
 pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
-    tail: Arc<Mutex<Tail>>,
+    tail: Arc<Mutex<EntryCache>>,
     /// The latest vote of this node. It is set before the vote is stored, and so before any other node can learn of it.
     latest_vote: Arc<Mutex<Option<Vote>>>,
     /// Receives an error if a newer version wrote the log.
@@ -109,7 +109,7 @@ impl Log {
         Ok(Some(codec::vote_from_proto(Some(&vote))?))
     }
 
-    /// Reads records from `start` up to, but not including, `end`. Returns as many as [`READ_MAX_BYTES`] allows.
+    /// Reads entries from `start` up to, but not including, `end`. Returns as many as [`READ_MAX_BYTES`] allows.
     async fn read(&self, start: u64, end: u64) -> io::Result<Vec<Record>> {
         if let Some(records) = self.tail().read(start, end, READ_MAX_BYTES) {
             return Ok(records);
@@ -135,7 +135,7 @@ impl Log {
         Box::pin(async move { task.await.map_err(io::Error::other)? })
     }
 
-    /// Decodes stored records. They must be consecutive and begin at `start`.
+    /// Decodes stored entries. They must be consecutive and begin at `start`.
     fn decode(&self, start: u64, stored: Vec<storage::Record>) -> io::Result<Vec<Record>> {
         let stored_indexes: Vec<u64> = stored.iter().map(|record| record.index).collect();
         let records = codec::records_from_bytes(stored.into_iter().map(|record| record.bytes));
@@ -143,7 +143,7 @@ impl Log {
         for ((index, stored_index), record) in (start..).zip(stored_indexes).zip(&records) {
             if stored_index != index || record.log_id.index() != index {
                 let message = format!(
-                    "found record {} at index {stored_index}, expected {index}",
+                    "found entry {} at index {stored_index}, expected {index}",
                     record.log_id
                 );
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
@@ -152,7 +152,7 @@ impl Log {
         Ok(records)
     }
 
-    /// Returns the id of a record, even if a newer version wrote the record.
+    /// Returns the id of an entry, even if a newer version wrote the entry.
     async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         let store = self.store.clone();
         let task = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES));
@@ -179,7 +179,7 @@ impl Log {
         (start.max(first), end.min(last.saturating_add(1)))
     }
 
-    pub(super) fn tail(&self) -> MutexGuard<'_, Tail> {
+    pub(super) fn tail(&self) -> MutexGuard<'_, EntryCache> {
         self.tail.lock()
     }
 }
@@ -227,7 +227,7 @@ impl RaftLogReader<TypeConfig> for Log {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // The state machine reads all committed records, which may be the whole log. Read them in chunks, each while
+        // The state machine reads all committed entries, which may be the whole log. Read them in chunks, each while
         // the previous one is being applied.
         let (start, end) = self.clamp(&range);
         let reader = ReadAhead {
@@ -300,7 +300,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let last_purged_log_id = self.marker_log_id(Marker::Purged)?;
         let last_log_id = match self.store.bounds().1 {
-            // A newer version may have written the last record, so decode only its id.
+            // A newer version may have written the last entry, so decode only its id.
             Some(last) => self.id_at(last).await?,
             None => None,
         };
@@ -322,7 +322,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         // openraft calls this before each apply, so it must not wait for a sync. Writes become durable in the order of
-        // the calls, so the marker can't become durable before the records that it covers.
+        // the calls, so the marker can't become durable before the entries that it covers.
         self.store
             .set_marker(Marker::Committed, encode_marker(committed.as_ref()), None);
         Ok(())

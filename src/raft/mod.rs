@@ -17,7 +17,7 @@
 //! - A disk failure stops openraft, and [`Raft::fatal`] reports it.
 //!
 //! The module also contains safeguards that openraft leaves to its users. A restarted leader doesn't resume its term
-//! without a vote. A node that lacks records which it had acknowledged is quarantined, and its vote doesn't count.
+//! without a vote. A node that lacks entries which it had acknowledged is quarantined, and its vote doesn't count.
 //!
 //! The module doesn't manage TTLs, assign lease time to entries or retry proposals.
 

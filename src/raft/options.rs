@@ -8,9 +8,9 @@ use tokio::runtime::Handle;
 use super::{Fatal, KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, StartError, Timings};
 use crate::{storage::Identity, wire::FORMAT};
 
-/// The minimum number of records to purge together. Fewer aren't worth a range deletion.
+/// The minimum number of entries to purge together. Fewer aren't worth a range deletion.
 const PURGE_BATCH: u64 = 5_000;
-/// The maximum number of records in one append to a follower. Their size is limited too (see `log.rs`).
+/// The maximum number of entries in one append to a follower. Their size is limited too (see `log.rs`).
 const APPEND_MAX_RECORDS: u64 = 1_024;
 /// The maximum number of proposals, appends and votes that wait for openraft's core.
 const CORE_QUEUE_MAX: u64 = 4_096;
@@ -31,10 +31,10 @@ pub struct RaftOptions {
     pub identity: Identity,
     /// The heartbeat interval and the election timeouts.
     pub timings: Timings,
-    /// The number of log records to retain before the snapshot index. A follower that was down for a short time then
+    /// The number of log entries to retain before the snapshot index. A follower that was down for a short time then
     /// needs no snapshot.
     pub kept_behind_snapshot: u64,
-    /// A snapshot is due after this many bytes of log, or after the size of the last snapshot if that is larger.
+    /// A snapshot is needed after this many bytes of log, or after the size of the last snapshot if that is larger.
     pub snapshot_after_bytes: u64,
     /// The newest format that this node supports.
     pub format: u32,
@@ -73,7 +73,7 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         heartbeat_interval: millis(heartbeat),
         election_timeout_min: millis(election_min),
         election_timeout_max: millis(election_max),
-        // A restarted leader must not resume its term without a vote. Its log may end before records that its followers
+        // A restarted leader must not resume its term without a vote. Its log may end before entries that its followers
         // acknowledged in that term, so acknowledged writes would be lost.
         enable_leader_restore: Some(false),
         // A node that can't win an election must not depose a working leader.

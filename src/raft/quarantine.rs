@@ -1,11 +1,11 @@
-//! Remembers which records other nodes have acknowledged, and quarantines nodes that have lost some of them.
+//! Remembers which entries other nodes have acknowledged, and quarantines nodes that have lost some of them.
 //!
-//! A node that lacks a record which it had acknowledged has lost durable data. Records that a quorum seemed to
+//! A node that lacks an entry which it had acknowledged has lost durable data. Entries that a quorum seemed to
 //! have may be gone. openraft only asserts in debug builds that this never happens. This module checks it:
 //!
 //! * Within one term, a peer is *quarantined* if its log conflicts at or below the last index that it
 //!   acknowledged. Nothing is replicated to it until the leadership changes, so it can't be part of a quorum.
-//! * Across terms and restarts of this node, the module remembers which records a peer acknowledged *and* were
+//! * Across terms and restarts of this node, the module remembers which entries a peer acknowledged *and* were
 //!   committed. A peer that lacks one of them is quarantined, and its vote doesn't count.
 //!
 //! Detection is best effort. Only a current or former leader knows what other nodes acknowledged, and it stores that
@@ -26,7 +26,7 @@ use crate::{
     wire::internal,
 };
 
-/// Tracks the log records that each peer has acknowledged, to detect peers that lost data.
+/// Tracks the log entries that each peer has acknowledged, to detect peers that lost data.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledgements {
     inner: Mutex<Inner>,
@@ -39,7 +39,7 @@ struct Inner {
     committed: Option<LogId>,
     matched: BTreeMap<u64, LogId>,
     quarantined: BTreeSet<u64>,
-    /// The last record of each peer that was both acknowledged and committed, in any term.
+    /// The last entry of each peer that was both acknowledged and committed, in any term.
     committed_acks: BTreeMap<u64, LogId>,
     /// The contents of `committed_acks` at the last call of [`Acknowledgements::encode_if_changed`].
     previous_committed_acks: BTreeMap<u64, LogId>,
@@ -94,7 +94,7 @@ impl Acknowledgements {
 
     /// Records that a peer acknowledged everything through `matched` to this node as the leader of `term`.
     ///
-    /// Late responses of earlier terms are ignored, because the acknowledged record may have been replaced since. It
+    /// Late responses of earlier terms are ignored, because the acknowledged entry may have been replaced since. It
     /// would then belong to a different log than `committed`, so the two couldn't be compared.
     pub(super) fn record_ack(&self, peer: NodeId, term: u64, matched: LogId) {
         let mut inner = self.inner.lock();
@@ -130,7 +130,7 @@ impl Acknowledgements {
                 acknowledged = %last_ack,
                 differs_at = %conflict,
                 "node lost log entries that it had acknowledged: quarantining it; \
-                 restore its data directory, or stop it"
+                 use its original data directory, or stop it"
             );
         }
         true
@@ -141,7 +141,7 @@ impl Acknowledgements {
         self.inner.lock().quarantined.contains(&peer.0)
     }
 
-    /// Returns the last record that a voter must still have. Must be called before requesting the vote: the response
+    /// Returns the last entry that a voter must still have. Must be called before requesting the vote: the response
     /// may be older than an acknowledgement that arrives before it.
     pub(super) fn committed_ack(&self, voter: NodeId) -> Option<LogId> {
         self.inner.lock().committed_acks.get(&voter.0).copied()
@@ -165,7 +165,8 @@ impl Acknowledgements {
             node = voter.0,
             acknowledged = ?committed_ack,
             last = ?last,
-            "node lost log entries that it had acknowledged: ignoring its vote; restore its data directory, or stop it"
+            "node lost log entries that it had acknowledged: ignoring its vote; \
+             use its original data directory, or stop it"
         );
         false
     }
@@ -195,7 +196,7 @@ mod tests {
         assert!(!acks.is_quarantined(PEER));
         assert!(
             !acks.report_conflict(PEER, 2, log_id(1, 5)),
-            "uncommitted records may be replaced"
+            "uncommitted entries may be replaced"
         );
     }
 
@@ -243,7 +244,7 @@ mod tests {
         acks.record_ack(PEER, 1, log_id(1, 5));
         assert!(
             !acks.report_conflict(PEER, 2, log_id(1, 5)),
-            "the record wasn't committed and may have been replaced"
+            "the entry wasn't committed and may have been replaced"
         );
         acks.record_ack(PEER, 2, log_id(2, 5));
         assert!(!acks.report_conflict(PEER, 1, log_id(1, 5)));
@@ -254,7 +255,7 @@ mod tests {
     fn late_acknowledgement_of_replaced_record_is_ignored() {
         let acks = Acknowledgements::default();
         acks.record_leadership(1, Some(log_id(1, 2)));
-        // Another leader replaced the records from index 3 on, and this node leads again.
+        // Another leader replaced the entries from index 3 on, and this node leads again.
         acks.record_leadership(3, Some(log_id(3, 6)));
         acks.record_ack(PEER, 1, log_id(1, 5));
         assert_eq!(acks.committed_ack(PEER), None);

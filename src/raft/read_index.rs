@@ -152,7 +152,7 @@ impl ReadIndexes {
         (voter, is_follower)
     }
 
-    /// Returns the term that this node is the leader, the configuration, and the other voters, ordered from least to
+    /// Returns the term in which this node is leader, the configuration, and the other voters, ordered from least to
     /// most recently heard from.
     fn voters(&self) -> Result<(Term, Membership, Vec<NodeId>), ReadIndexError> {
         let metrics = self.core.metrics();

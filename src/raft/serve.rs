@@ -140,7 +140,7 @@ impl Raft {
         })
     }
 
-    /// Appends the leader's records. Responds to each append when it is durable, in the order of the requests. The
+    /// Appends the leader's entries. Responds to each append when it is durable, in the order of the requests. The
     /// stream closes after the first append that is rejected.
     fn serve_append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
         let window = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
@@ -229,7 +229,7 @@ impl Raft {
         })
     }
 
-    /// Validates preconditions that openraft only asserts: the snapshot's last record must not have a later term than
+    /// Rejects headers that would make openraft panic: the snapshot's last entry must not have a later term than
     /// the leader, or conflict with this node's committed log.
     fn validate_header(&self, from: NodeId, head: &SnapshotHead) -> Result<(Vote, SnapshotMeta), Status> {
         let vote = codec::vote_from_proto(head.vote.as_ref())?;
@@ -241,7 +241,7 @@ impl Raft {
         let meta = codec::meta_from_proto(meta)?;
         let Some(last) = meta.last_log_id.filter(|_| vote.committed) else {
             return Err(Status::invalid_argument(
-                "invalid snapshot: it must come from a leader and contain a record",
+                "invalid snapshot: missing last log id, or the sender is not a leader",
             ));
         };
         let committed = self.0.core.metrics().borrow_watched().local_committed;
@@ -267,7 +267,7 @@ impl Raft {
         let leader = self.leadership().borrow().leader;
         if leader == Some(self.0.node_id) {
             let trigger = self.0.core.trigger();
-            // An up-to-date member receives no records, so it needs a heartbeat to learn who the leader is.
+            // An up-to-date member receives no entries, so it needs a heartbeat to learn who the leader is.
             if trigger.reset_backoff([from.0]).await.is_ok() {
                 // If Raft has stopped, no heartbeat is necessary.
                 let _ = trigger.heartbeat().await;
@@ -351,7 +351,7 @@ async fn next_chunk(chunks: &mut MessageStream<SnapshotChunk>) -> Result<Option<
 /// Reads a received snapshot in the same way as a restart would, before it is installed.
 fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) -> Result<VerifiedSnapshot, Status> {
     let damaged = |reason: String| Status::data_loss(format!("damaged snapshot: {reason}"));
-    let verified_file = file.verified().map_err(|error: StorageError| match error {
+    let verified_file = file.verify_and_sync().map_err(|error: StorageError| match error {
         error if error.is_disk_full() => disk_full(),
         error => damaged(error.to_string()),
     })?;
@@ -362,7 +362,7 @@ fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) ->
     Ok(VerifiedSnapshot { file, state })
 }
 
-/// Closes the flow-control window when the response stream is dropped, so that no more requests are read.
+/// Closes the semaphore that limits in-flight appends when the response stream is dropped, to stop reading requests.
 struct WindowGuard {
     window: Arc<Semaphore>,
     /// Marks the stream as open until the last response has been sent.
@@ -459,7 +459,7 @@ impl IncomingAppends {
         Ok(request)
     }
 
-    /// Stops the node if the leader runs a newer version whose records this node can't decode. A former leader's
+    /// Stops the node if the leader runs a newer version whose entries this node can't decode. A former leader's
     /// version doesn't matter.
     fn check_version(&self, vote: Option<internal::Vote>, error: CodecError) -> CodecError {
         let vote = codec::vote_from_proto(vote.as_ref()).ok();

@@ -103,7 +103,9 @@ impl SnapshotData {
                 let VerifiedSnapshot { file, state } = *received;
                 Ok((file.commit().map_err(io::Error::other)?, state))
             }
-            Self::Aborted => Err(io::Error::other("cannot install a snapshot that ran out of disk space")),
+            Self::Aborted => Err(io::Error::other(
+                "cannot install snapshot: it was aborted because the disk is full",
+            )),
             Self::Stored(file) if file.path.parent() == Some(store.directory()) => {
                 let state = read(&file, fatal)?.1;
                 Ok((file, state))
@@ -241,7 +243,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             last_membership: self.membership.clone(),
         };
         // The state contains all committed entries, but this node's disk may not have them yet, and may still have
-        // records that they replaced. Sync the log first, so that a crash can't leave a snapshot together with records
+        // entries that they replaced. Sync the log first, so that a crash can't leave a snapshot together with entries
         // that contradict it.
         self.log.sync().await?;
         // Move the state into the blocking task. Dropping it there may free a lot of memory, which takes time.
@@ -354,7 +356,7 @@ mod tests {
         file.write_all(&body).unwrap();
         let fatal = Fatal::default();
         let error = read(&file.commit().unwrap(), &fatal).unwrap_err().to_string();
-        assert!(error.contains("in use since 9.8.7"), "{error}");
+        assert!(error.contains("introduced in 9.8.7"), "{error}");
         assert_eq!(fatal.reason(), Some(error));
     }
 

@@ -210,8 +210,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     #[tracing::instrument(level = "debug", skip_all)]
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        // openraft may have truncated conflicting records before this call. Make that durable first, so that the disk
-        // never contains the snapshot together with records that contradict it.
+        // openraft may have truncated conflicting entries before this call. Make that durable first, so that the disk
+        // never contains the snapshot together with entries that contradict it.
         self.log.sync().await?;
         let (store, fatal) = (self.snapshots.clone(), self.log.fatal.clone());
         let task = blocking::run(move || snapshot.install(&store, &fatal));

@@ -1,27 +1,27 @@
-//! Caches the newest log records in decoded form, so that the state machine and the replication streams don't decode
+//! Caches the newest log entries in decoded form, so that the state machine and the replication streams don't decode
 //! them again.
 
 use std::collections::VecDeque;
 
 use super::types::Record;
 
-/// The maximum number of cached records. Decoded records take several times as much memory as encoded ones, so older
-/// records are read from the store's cache instead.
+/// The maximum number of cached entries. Decoded entries take several times as much memory as encoded ones, so older
+/// entries are read from the store's cache instead.
 const RECORDS_MAX: usize = 4_096;
-/// The maximum encoded size of the records. A single record may exceed it.
+/// The maximum encoded size of the entries. A single entry may exceed it.
 const BYTES_MAX: usize = 512 << 10;
-/// The number of records that stay cached after they were applied, for a follower that is slightly behind.
+/// The number of entries that stay cached after they were applied, for a follower that is slightly behind.
 const APPLIED_RECORDS_KEPT: u64 = 8;
 
-/// The newest records of the log, without gaps.
+/// The newest entries of the log, without gaps.
 #[derive(Debug, Default)]
-pub(super) struct Tail {
+pub(super) struct EntryCache {
     records: VecDeque<(Record, usize)>,
     bytes: usize,
 }
 
-impl Tail {
-    /// Adds a record with an encoded size of `bytes`. Clears the cache first if the record's index isn't the next one.
+impl EntryCache {
+    /// Adds an entry with an encoded size of `bytes`. Clears the cache first if the entry's index isn't the next one.
     pub(super) fn push(&mut self, record: Record, bytes: usize) {
         if self.end().is_some_and(|end| end != record.log_id.index()) {
             self.clear();
@@ -33,7 +33,7 @@ impl Tail {
         }
     }
 
-    /// Removes the records from `index` on.
+    /// Removes the entries from `index` on.
     pub(super) fn truncate_from(&mut self, index: u64) {
         while self
             .records
@@ -46,7 +46,7 @@ impl Tail {
         }
     }
 
-    /// Removes the records through `index`.
+    /// Removes the entries through `index`.
     pub(super) fn purge_through(&mut self, index: u64) {
         while self
             .records
@@ -57,7 +57,7 @@ impl Tail {
         }
     }
 
-    /// Removes the records that are no longer needed once the record at `index` has been applied.
+    /// Evicts entries at least `APPLIED_RECORDS_KEPT` behind the applied index, `index`.
     pub(super) fn evict_applied(&mut self, index: u64) {
         self.purge_through(index.saturating_sub(APPLIED_RECORDS_KEPT));
     }
@@ -67,8 +67,8 @@ impl Tail {
         self.bytes = 0;
     }
 
-    /// Returns records from `start` up to, but not including, `end`: as many as fit into `max_bytes`, but at least one.
-    /// Returns `None` if the record at `start` isn't cached.
+    /// Returns entries from `start` up to, but not including, `end`: as many as fit into `max_bytes`, but at least one.
+    /// Returns `None` if the entry at `start` isn't cached.
     pub(super) fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<Record>> {
         let first = self.records.front()?.0.log_id.index();
         let skip = usize::try_from(start.checked_sub(first)?).ok()?;
@@ -90,7 +90,7 @@ impl Tail {
         Some(records.map(|(record, _)| record.clone()).collect())
     }
 
-    /// Returns the index after the newest record.
+    /// Returns the index after the newest entry.
     fn end(&self) -> Option<u64> {
         self.records.back().map(|(record, _)| record.log_id.index() + 1)
     }
@@ -112,8 +112,8 @@ mod tests {
         Record::new(log_id(1, index), EntryPayload::Blank)
     }
 
-    fn tail(range: std::ops::Range<u64>) -> Tail {
-        let mut tail = Tail::default();
+    fn tail(range: std::ops::Range<u64>) -> EntryCache {
+        let mut tail = EntryCache::default();
         range.for_each(|index| tail.push(record(index), 10));
         tail
     }
@@ -131,9 +131,9 @@ mod tests {
         assert_eq!(
             indexes(tail.read(6, 20, 0)),
             Some(vec![6]),
-            "a read returns at least one record"
+            "a read returns at least one entry"
         );
-        assert_eq!(indexes(tail.read(4, 20, 1_000)), None, "older records aren't cached");
+        assert_eq!(indexes(tail.read(4, 20, 1_000)), None, "older entries aren't cached");
         assert_eq!(indexes(tail.read(10, 20, 1_000)), None);
         assert_eq!(indexes(tail.read(6, 6, 1_000)), None);
     }
@@ -160,6 +160,6 @@ mod tests {
         let mut tail = tail(0..RECORDS_MAX as u64 + 5);
         assert_eq!(tail.records.len(), RECORDS_MAX);
         tail.push(record(RECORDS_MAX as u64 + 5), BYTES_MAX + 1);
-        assert_eq!(tail.records.len(), 1, "an oversized record evicts all others");
+        assert_eq!(tail.records.len(), 1, "an oversized entry evicts all others");
     }
 }

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// The default number of log records to retain before the snapshot index.
+/// The default number of log entries to retain before the snapshot index.
 pub const KEPT_BEHIND_SNAPSHOT: u64 = 100_000;
-/// The default number of bytes of log after which a snapshot is due.
+/// The default number of bytes of log after which a snapshot is needed.
 pub const SNAPSHOT_AFTER_BYTES: u64 = 8 << 20;
 
 /// The heartbeat interval and the election timeouts.

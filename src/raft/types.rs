@@ -64,7 +64,7 @@ pub(super) type Snapshot = SnapshotOf<TypeConfig, SnapshotData>;
 
 const _: fn(CommittedLeaderIdOf<TypeConfig>) -> CommittedLeader = |leader| leader;
 
-/// Returns the id of the record that the leader of `term` appended at `index`.
+/// Returns the id of the entry that the leader of `term` appended at `index`.
 pub(super) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeader::new(term), index)
 }
@@ -85,7 +85,7 @@ struct Shared {
     entry: Entry,
     /// The protobuf message of a proposed entry. It is consumed when `record` is encoded.
     message: Mutex<internal::Entry>,
-    /// The encoded log record. It exists once the entry's log index is known.
+    /// The encoded log entry. It exists once the entry's log index is known.
     record: OnceLock<Bytes>,
 }
 
@@ -99,7 +99,7 @@ impl LogEntry {
         }))
     }
 
-    /// Creates a log entry from an encoded record and the entry that was decoded from it.
+    /// Creates a log entry from its decoded payload and its encoded bytes.
     pub(super) fn from_record(entry: Entry, record: Bytes) -> Self {
         Self(Arc::new(Shared {
             entry,
@@ -112,9 +112,9 @@ impl LogEntry {
         &self.0.entry
     }
 
-    /// Returns the encoded record. If there is none yet, `encode` creates it from the entry's message.
+    /// Returns the encoded entry. If there is none yet, `encode` creates it from the entry's message.
     /// An entry is appended at only one index, so the bytes can be cached.
-    pub(super) fn record(&self, encode: impl FnOnce(internal::Entry) -> Bytes) -> Bytes {
+    pub(super) fn get_or_encode(&self, encode: impl FnOnce(internal::Entry) -> Bytes) -> Bytes {
         let encode = || {
             let mut message = self.0.message.lock();
             encode(std::mem::take(&mut *message))
@@ -122,7 +122,7 @@ impl LogEntry {
         self.0.record.get_or_init(encode).clone()
     }
 
-    /// Returns the size of the encoded record, or 0 if the entry hasn't been appended yet.
+    /// Returns the size of the encoded entry, or 0 if the entry hasn't been appended yet.
     pub(super) fn size_bytes(&self) -> usize {
         self.0.record.get().map_or(0, Bytes::len)
     }

@@ -156,7 +156,7 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Returns the interned keys of records, which must be in key order.
+    /// Interns the instance keys. The input must be sorted by key.
     fn intern_keys(&self, sorted: &[(&InstanceSpec, usize)]) -> Vec<InstanceKey> {
         let mut keys: Vec<InstanceKey> = Vec::with_capacity(sorted.len());
         for (spec, _) in sorted {

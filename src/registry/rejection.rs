@@ -72,7 +72,7 @@ pub enum Rejection {
 pub enum FieldProblem {
     /// Another call has used the request id.
     #[error(
-        "was used for another call less than {} s ago; create a new one for each call",
+        "was used for another call less than {} s ago; use a new request id for each call",
         REQUEST_RETENTION.as_secs()
     )]
     RequestIdReused,

@@ -99,7 +99,7 @@ impl Requests {
         self.recent.push_back(request);
     }
 
-    /// Evicts expired requests, the oldest requests beyond `limit`, and the oldest records beyond
+    /// Evicts expired requests, then the oldest ones above `limit`. Also trims the cached instance records to
     /// [`RECORDS_MAX_BYTES`].
     pub(super) fn evict(&mut self, index: &mut RequestIndex, clock: LeaseTime, limit: u64) {
         while let Some(oldest) = self.recent.front() {
@@ -139,7 +139,7 @@ impl State {
         self.requests.record_bytes + self.requests.len() as u64 * REQUEST_BYTES
     }
 
-    /// Returns the lease time at which the newest remembered request expires, if there is one.
+    /// Returns the lease time at which the last deduplication entry expires, or `None` if the table is empty.
     #[must_use]
     pub fn remembered_until(&self) -> Option<LeaseTime> {
         Some(self.requests.newest()?.applied_at.after(REQUEST_RETENTION))

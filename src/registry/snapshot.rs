@@ -268,7 +268,7 @@ impl StateBuilder {
                 Some(LeaseKeys::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
                 Some(LeaseKeys::Own(_)) => {
                     return Err(InvalidSnapshot(format!(
-                        "non-shared lease {lease_id} has multiple instances"
+                        "dedicated lease {lease_id} has multiple instances"
                     )));
                 }
             }
@@ -331,7 +331,7 @@ impl StateBuilder {
 
     fn finish(mut self) -> Result<State, InvalidSnapshot> {
         for (lease_id, lease) in self.lease_ids.into_iter().zip(self.leases) {
-            let empty = || InvalidSnapshot(format!("single-instance lease {lease_id} has no instance"));
+            let empty = || InvalidSnapshot(format!("dedicated lease {lease_id} has no instance"));
             let keys = lease.keys.ok_or_else(empty)?;
             self.state.leases.insert(lease_id, keys, lease.ttl, lease.deadline);
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{Format, Settings, fences::Fences, leases::Leases, requests::Requests, summary::Summaries};
+use super::{Format, Settings, fences::Fences, leases::Leases, requests::Requests, summary::InstanceCounts};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
@@ -18,7 +18,7 @@ pub struct State {
     pub(super) leases: Leases,
     pub(super) fences: Fences,
     pub(super) requests: Requests,
-    pub(super) summaries: Summaries,
+    pub(super) summaries: InstanceCounts,
 }
 
 impl State {

@@ -106,12 +106,12 @@ fn service_sort_key(key: &InstanceKey) -> (&str, &str, &str) {
 
 /// The counts of all services and namespaces that have instances.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Summaries {
+pub(super) struct InstanceCounts {
     services: OrdMap<(Namespace, ServiceName), ServiceCounts>,
     namespaces: OrdMap<Namespace, NamespaceCounts>,
 }
 
-impl Summaries {
+impl InstanceCounts {
     /// Updates the counts for one changed record. `before` is `None` for an insert, and `after` for a removal.
     pub(super) fn update(&mut self, before: Option<&Instance>, after: Option<&Instance>) {
         let Some(key) = after.or(before).map(Instance::key) else {

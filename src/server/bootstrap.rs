@@ -1,4 +1,4 @@
-//! Forms a new cluster, or joins the one that another node forms.
+//! Bootstraps a new cluster from the nodes in `--initial-cluster`.
 //!
 //! The node that `--initial-cluster` lists first creates the cluster once *all* listed nodes respond and are empty. It
 //! generates a cluster id, stores it durably, and sends it to the other nodes. Each of them stores it before it
@@ -75,7 +75,7 @@ pub(super) enum BootstrapError {
     OrderMismatch { name: String, position: u64, node_id: u64 },
     #[error("can't form a cluster with the nodes of --initial-cluster: {0}")]
     InvalidMembers(#[from] FieldErrors),
-    #[error("could not store this node's identity: {0}")]
+    #[error("cannot store this node's identity: {0}")]
     Storage(#[from] StorageError),
 }
 
@@ -204,7 +204,7 @@ impl Bootstrap {
         };
         for member in members.iter().filter(|member| member.name != self.name) {
             while let Err(error) = peers.bootstrap(&member.peer_address, request.clone()).await {
-                tracing::debug!(member = %member.name, %error, "could not send the cluster identity to a member");
+                tracing::debug!(member = %member.name, %error, "cannot send the cluster identity to a member");
                 if let Ok(hello) = peers.hello(&member.peer_address).await {
                     check_name(&hello, &member.name, &member.peer_address)?;
                     check_cluster(&hello, &member.peer_address, cluster_id)?;

@@ -46,7 +46,7 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result
         Some(path) => path,
         None => {
             temp_dir = tempfile::TempDir::with_prefix("roster-dev-")
-                .map_err(ServerError::system("could not create a temporary directory"))?;
+                .map_err(ServerError::system("cannot create a temporary directory"))?;
             temp_dir.path()
         }
     };
@@ -73,7 +73,7 @@ pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result
 }
 
 fn node_configs(root: &Path, count: usize, first_port: u16) -> Result<Vec<Config>, ServerError> {
-    let context = format!("could not set up {}", root.join(PEER_PORTS_FILE).display());
+    let context = format!("cannot set up {}", root.join(PEER_PORTS_FILE).display());
     let ports = peer_ports(root, count).map_err(ServerError::system(context))?;
     if ports.len() != count {
         let (root, size) = (root.display(), ports.len());

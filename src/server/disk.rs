@@ -79,7 +79,7 @@ pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal:
                 log_change(space, next, free, full_threshold.saturating_add(HYSTERESIS_BYTES));
                 space = next;
             }
-            Ok(Ok(Err(error))) => tracing::debug!(%error, "could not read the free space"),
+            Ok(Ok(Err(error))) => tracing::debug!(%error, "cannot determine free disk space"),
             Ok(Err(_)) => return,
             Err(_elapsed) => pending_task = Some(task),
         }
@@ -98,7 +98,7 @@ pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal:
 /// Returns the free space, including the node's reserve. Blocks.
 fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
     if allocate_reserve && let Err(error) = data_dir.allocate_reserve() {
-        tracing::debug!(%error, "could not reserve space for the log");
+        tracing::debug!(%error, "cannot reserve space for the log");
     }
     Ok(data_dir.free_bytes()? + data_dir.reserve_bytes())
 }
@@ -126,9 +126,12 @@ fn log_change(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes
     match (previous >= DiskSpace::Full, now >= DiskSpace::Full) {
         (false, true) => {
             let missing_bytes = needed_bytes.saturating_sub(free_bytes);
-            tracing::error!(missing_bytes, "low disk space: delete files or deregister instances");
+            tracing::error!(
+                missing_bytes,
+                "low disk space: delete files outside the data directory, or deregister instances"
+            );
         }
-        (true, false) => tracing::info!("enough disk space again"),
+        (true, false) => tracing::info!("disk space recovered"),
         _ => {}
     }
 }
@@ -145,7 +148,7 @@ fn check_write_age(fatal: &Fatal, was_slow: bool, write_age: Duration) -> bool {
     if is_slow && !was_slow {
         tracing::warn!(
             oldest_ms = write_age.as_millis(),
-            "the disk is slow: a write has been waiting"
+            "the disk is slow: a log write is still pending"
         );
     }
     is_slow

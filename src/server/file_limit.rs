@@ -1,4 +1,4 @@
-//! The limit of open files, and the share of it that clients may use.
+//! The file descriptor limit, and the share of it that clients may use.
 //!
 //! A database that can't open its next file stops the node. Clients therefore never get the last file descriptors,
 //! which are reserved for the log, the snapshots and the other nodes.
@@ -20,17 +20,17 @@ pub(super) fn raise_limit() {
             ..limit
         };
         if let Err(error) = setrlimit(Resource::Nofile, new_limit) {
-            tracing::warn!(%error, "could not raise the limit of open files");
+            tracing::warn!(%error, "cannot raise the file descriptor limit");
         }
     }
     if let Some(files) = getrlimit(Resource::Nofile).current
         && files < WARNING_THRESHOLD
     {
-        tracing::warn!(files, "low limit of open files: few clients can connect");
+        tracing::warn!(files, "low file descriptor limit: few clients can connect");
     }
 }
 
-/// Returns the maximum number of client connections: `limit`, or less if the limit of open files is too low.
+/// Returns the maximum number of client connections: `limit`, or less if the file descriptor limit is too low.
 pub(super) fn max_clients(limit: usize) -> usize {
     client_share(getrlimit(Resource::Nofile).current, limit)
 }

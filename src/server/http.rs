@@ -27,7 +27,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The health service reports a node as ready if a quorum has confirmed its state within this time.
 const READY_MAX_AGE: Duration = Duration::from_secs(2);
 const HEALTH_UPDATE_INTERVAL: Duration = Duration::from_millis(100);
-const NO_CLUSTER: (StatusCode, &str) = (StatusCode::SERVICE_UNAVAILABLE, "this node has no cluster yet\n");
+const NO_CLUSTER: (StatusCode, &str) = (
+    StatusCode::SERVICE_UNAVAILABLE,
+    "this node has not joined a cluster yet\n",
+);
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

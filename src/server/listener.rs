@@ -26,7 +26,7 @@ use crate::{
 /// restart, all clients connect at once. A client whose connection is dropped retries after 1, 3 and 7 s, and short
 /// leases have expired by then.
 const BACKLOG: u32 = 4_096;
-/// The maximum number of client connections. The limit of open files may lower it.
+/// The maximum number of client connections. The file descriptor limit may lower it.
 const CLIENTS_MAX: usize = 20_000;
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -96,7 +96,7 @@ pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationTok
             logged_at = Some(Instant::now());
             tracing::warn!(
                 connections = options.max_connections,
-                "client limit reached, new connections are closed: raise the limit of open files (LimitNOFILE)"
+                "client limit reached, new connections are closed: raise the file descriptor limit (LimitNOFILE)"
             );
         }
     }

@@ -150,13 +150,13 @@ fn run_process(
     log_json: bool,
     main: impl AsyncFnOnce(&Handle, Signals) -> Result<(), ServerError>,
 ) -> Result<(), ServerError> {
-    telemetry::start(log_filter, log_json).map_err(ServerError::system("could not start logging"))?;
+    telemetry::start(log_filter, log_json).map_err(ServerError::system("cannot start logging"))?;
     telemetry::abort_on_panic();
     file_limit::raise_limit();
     let runtime = |name: &str, threads| {
         let mut builder = Builder::new_multi_thread();
         builder.enable_all().worker_threads(threads).thread_name(name);
-        builder.build().map_err(ServerError::system("could not start threads"))
+        builder.build().map_err(ServerError::system("cannot start threads"))
     };
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft_threads = (processors / PROCESSORS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
@@ -178,7 +178,7 @@ struct Signals {
 impl Signals {
     fn new() -> Result<Self, ServerError> {
         use tokio::signal::unix::{SignalKind, signal};
-        let handler = |kind| signal(kind).map_err(ServerError::system("could not handle signals"));
+        let handler = |kind| signal(kind).map_err(ServerError::system("cannot install signal handlers"));
         Ok(Self {
             terminate: handler(SignalKind::terminate())?,
             interrupt: handler(SignalKind::interrupt())?,

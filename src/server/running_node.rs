@@ -114,7 +114,7 @@ impl RunningNode {
         // Start the background tasks, and open the API to clients.
         let stop = node.stopping();
         if has_log {
-            tasks.spawn(stop.run_until_cancelled_owned(greet_members(raft, peers)));
+            tasks.spawn(stop.run_until_cancelled_owned(announce_restart(raft, peers)));
         } else {
             tasks.spawn(stop.run_until_cancelled_owned(complete_bootstrap(raft, bootstrap)));
         }
@@ -170,7 +170,7 @@ impl RunningNode {
             self.node.raft().shutdown().await;
             self.stop_peer_port.cancel();
             if let Ok(Err(error)) = tokio::task::spawn_blocking(move || self.log.flush_and_close()).await {
-                tracing::error!(%error, "could not close the log");
+                tracing::error!(%error, "cannot close the log");
             }
         };
         if timeout(SHUTDOWN_TIMEOUT, shutdown).await.is_err() {
@@ -214,7 +214,7 @@ async fn start_node(
 
 /// Tells the other members that this node is back. If there is no leader, asks for an election, because this node may
 /// have the longest log.
-async fn greet_members(raft: Raft, peers: Arc<Peers>) {
+async fn announce_restart(raft: Raft, peers: Arc<Peers>) {
     peers.greet_all(&raft.members()).await;
     raft.elect_if_no_leader();
 }

@@ -62,7 +62,7 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
         if stalled_for <= TRANSFER_AFTER {
             has_transferred = false;
         } else if !std::mem::replace(&mut has_transferred, true) {
-            tracing::error!("the API's threads are stuck: transferring the leadership");
+            tracing::error!("API runtime is unresponsive: transferring leadership");
             tokio::spawn({
                 let raft = node.raft().clone();
                 async move { raft.transfer_leadership(TRANSFER_TIMEOUT).await }

@@ -19,7 +19,7 @@ use super::status::malformed_request;
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// The maximum time until a message is complete, measured from the first time that the server has to wait for data.
+/// The timeout for receiving a complete request message. It starts when a read first blocks.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The methods with streaming requests, which have no timeout.

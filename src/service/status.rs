@@ -25,9 +25,9 @@ pub(super) fn error_status(error: NodeError, kind: CallKind) -> Status {
 
 /// Returns the status for a request with invalid fields.
 pub(super) fn invalid_fields(errors: FieldErrors, kind: CallKind) -> Status {
-    let mut detail = ApiError::from(errors);
-    detail.outcome = (kind == CallKind::Write).then_some(WriteOutcome::NotApplied);
-    detail.into_status()
+    let mut api_error = ApiError::from(errors);
+    api_error.outcome = (kind == CallKind::Write).then_some(WriteOutcome::NotApplied);
+    api_error.into_status()
 }
 
 /// Returns the status for an instance that doesn't exist at `revision`.
@@ -43,9 +43,9 @@ pub(super) fn lease_not_found(id: crate::model::LeaseId, revision: Revision) -> 
 /// Returns a not-found status with the revision of the read. The revision goes into the details, because errors have no
 /// response header.
 fn not_found(rejection: Rejection, revision: Revision) -> Status {
-    let mut detail = rejection_to_api_error(rejection);
-    detail.revision = Some(revision.0);
-    detail.into_status()
+    let mut api_error = rejection_to_api_error(rejection);
+    api_error.revision = Some(revision.0);
+    api_error.into_status()
 }
 
 /// Returns the status for a stream whose next message can't be read. Transport errors pass through unchanged.
@@ -58,27 +58,27 @@ pub(super) fn stream_error(status: Status) -> Status {
 
 /// Returns the status for a request that is incomplete, too long or not valid protobuf. Such a request has no effect.
 pub(super) fn malformed_request(problem: &str) -> Status {
-    let mut detail = ApiError::new(Reason::InvalidField, format!("could not read the request: {problem}"));
-    detail.violations.push(("request".into(), problem.into()));
-    detail.outcome = Some(WriteOutcome::NotApplied);
-    detail.into_status()
+    let mut api_error = ApiError::new(Reason::InvalidField, format!("cannot read the request: {problem}"));
+    api_error.violations.push(("request".into(), problem.into()));
+    api_error.outcome = Some(WriteOutcome::NotApplied);
+    api_error.into_status()
 }
 
 pub(super) fn to_api_error(error: NodeError, kind: CallKind) -> ApiError {
     let message = error.to_string();
     let mut outcome_unknown = false;
-    let mut detail = match error {
+    let mut api_error = match error {
         NodeError::Rejected { rejection, revision } => {
-            let mut detail = rejection_to_api_error(rejection);
+            let mut api_error = rejection_to_api_error(rejection);
             // A revision mismatch already carries the record's revision, which is what the client needs.
-            detail.revision.get_or_insert(revision.0);
-            detail
+            api_error.revision.get_or_insert(revision.0);
+            api_error
         }
         NodeError::NoLeader => ApiError::new(Reason::NoLeader, message),
         NodeError::NoQuorum { leader } => {
-            let mut detail = ApiError::new(Reason::NoQuorum, message);
-            detail.leader = leader.map(|name| name.to_string());
-            detail
+            let mut api_error = ApiError::new(Reason::NoQuorum, message);
+            api_error.leader = leader.map(|name| name.to_string());
+            api_error
         }
         NodeError::Behind => ApiError::new(Reason::NotReady, message),
         NodeError::LeaderChanged => {
@@ -94,14 +94,14 @@ pub(super) fn to_api_error(error: NodeError, kind: CallKind) -> ApiError {
             ApiError::new(Reason::NoQuorum, message)
         }
         NodeError::TooStale { age, max_age } => {
-            let mut detail = ApiError::new(Reason::TooStale, message);
-            detail
+            let mut api_error = ApiError::new(Reason::TooStale, message);
+            api_error
                 .metadata
                 .extend(age.map(|age| ("age_ms".to_owned(), age.as_millis().to_string())));
-            detail
+            api_error
                 .metadata
                 .insert("max_age_ms".to_owned(), max_age.as_millis().to_string());
-            detail
+            api_error
         }
         NodeError::ShuttingDown => ApiError::new(Reason::ShuttingDown, message),
         NodeError::Overloaded { what } => {
@@ -109,9 +109,9 @@ pub(super) fn to_api_error(error: NodeError, kind: CallKind) -> ApiError {
             with_quota(ApiError::new(Reason::Overloaded, message), quota)
         }
         NodeError::RevisionInFuture { current, .. } => {
-            let mut detail = ApiError::new(Reason::RevisionInFuture, message);
-            detail.revision = Some(current.0);
-            detail
+            let mut api_error = ApiError::new(Reason::RevisionInFuture, message);
+            api_error.revision = Some(current.0);
+            api_error
         }
         NodeError::PageExpired => ApiError::new(Reason::PageExpired, message),
         NodeError::TooManyWatches { limit } => {
@@ -123,12 +123,12 @@ pub(super) fn to_api_error(error: NodeError, kind: CallKind) -> ApiError {
             with_quota(ApiError::new(Reason::DiskFull, message), quota)
         }
     };
-    detail.outcome = match kind {
+    api_error.outcome = match kind {
         CallKind::Read => None,
         CallKind::Write if outcome_unknown => Some(WriteOutcome::Unknown),
         CallKind::Write => Some(WriteOutcome::NotApplied),
     };
-    detail
+    api_error
 }
 
 fn rejection_to_api_error(rejection: Rejection) -> ApiError {
@@ -175,9 +175,9 @@ fn rejection_to_api_error(rejection: Rejection) -> ApiError {
     }
 }
 
-fn with_quota(mut detail: ApiError, quota: (String, String)) -> ApiError {
-    detail.quota = Some(quota);
-    detail
+fn with_quota(mut api_error: ApiError, quota: (String, String)) -> ApiError {
+    api_error.quota = Some(quota);
+    api_error
 }
 
 pub(super) fn invalid_read(errors: FieldErrors) -> Status {
@@ -206,19 +206,19 @@ mod tests {
 
     fn write_error(error: NodeError) -> ApiError {
         let status = error_status(error, CallKind::Write);
-        let detail = ApiError::from_status(&status).unwrap();
-        assert_eq!(status.code(), detail.reason.code());
+        let api_error = ApiError::from_status(&status).unwrap();
+        assert_eq!(status.code(), api_error.reason.code());
         assert!(!status.message().is_empty());
-        detail
+        api_error
     }
 
     fn rejection(rejection: Rejection) -> ApiError {
-        let detail = write_error(NodeError::Rejected {
+        let api_error = write_error(NodeError::Rejected {
             rejection,
             revision: Revision(9),
         });
-        assert!(detail.reason.is_rejection(), "{detail:?}");
-        detail
+        assert!(api_error.reason.is_rejection(), "{api_error:?}");
+        api_error
     }
 
     #[test]
@@ -254,9 +254,9 @@ mod tests {
             instance_not_found(key(), Revision(7)),
             lease_not_found(LeaseId(3), Revision(7)),
         ] {
-            let detail = ApiError::from_status(&status).unwrap();
-            assert_eq!((detail.revision, detail.outcome), (Some(7), None));
-            assert!(detail.resource.is_some());
+            let api_error = ApiError::from_status(&status).unwrap();
+            assert_eq!((api_error.revision, api_error.outcome), (Some(7), None));
+            assert!(api_error.resource.is_some());
         }
     }
 
@@ -325,9 +325,9 @@ mod tests {
                 revision: Revision(1),
             },
         ] {
-            let detail = write_error(error);
-            assert_eq!(detail.reason.code(), Code::ResourceExhausted);
-            assert!(detail.quota.is_some() && detail.retry_after.is_some());
+            let api_error = write_error(error);
+            assert_eq!(api_error.reason.code(), Code::ResourceExhausted);
+            assert!(api_error.quota.is_some() && api_error.retry_after.is_some());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The data directory of a node: its lock, permissions, identity and reserve.
 //!
-//! The reserve is a preallocated file. If other programs fill the disk, the node deletes the reserve, so that it can
-//! still write votes, renewals and removals.
+//! The reserved space is a preallocated file. If other programs fill the disk, the node deletes the reserve file, so
+//! that it can still write votes, renewals and removals.
 
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
@@ -30,9 +30,10 @@ const FILE_NAMES: [&str; 6] = [LOCK, IDENTITY, RESERVE, LOG, LOG_FORMAT, SNAPSHO
 
 /// The maximum number of bytes that are read from the lock file.
 const PID_MAX_BYTES: u64 = 20;
-/// The size of the reserve, which is enough for hours of renewals.
+/// The size of the reserved space, which is enough for hours of renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// The space that must remain free after allocating the reserve. Otherwise, the reserve alone could fill a small disk.
+/// The space that must remain free after allocating the reserved space. Otherwise, the reservation could fill a small
+/// disk.
 const MIN_FREE_BYTES: u64 = 128 << 20;
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.
@@ -99,13 +100,17 @@ impl DataDir {
     /// for a few syncs.
     ///
     /// # Errors
-    /// [`StorageError::Misused`] if the directory has another identity; [`StorageError::Failed`] if it can't be
-    /// written.
+    /// [`StorageError::InvalidOperation`] if the directory has another identity; [`StorageError::Failed`] if it can't
+    /// be written.
     pub fn save_identity(&self, identity: &Identity) -> Result<(), StorageError> {
         let _guard = self.0.identity_lock.lock();
         match self.identity() {
             Some(current) if current == identity => return Ok(()),
-            Some(_) => return Err(StorageError::Misused("the data directory already has another identity")),
+            Some(_) => {
+                return Err(StorageError::InvalidOperation(
+                    "the data directory belongs to a different node or cluster",
+                ));
+            }
             None => {}
         }
         durable::write_atomically(&self.0.path, IDENTITY, identity.to_text().as_bytes())
@@ -114,7 +119,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Returns the free space that this process can use, in bytes, without the reserve.
+    /// Returns the free space that this process can use, in bytes, excluding reserved space.
     ///
     /// # Errors
     /// The file system can't report its free space.
@@ -123,13 +128,13 @@ impl DataDir {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
-    /// Returns the size of the reserve in bytes, or 0 if there is no reserve.
+    /// Returns the reserved space in bytes, or 0 if none is allocated.
     #[must_use]
     pub fn reserve_bytes(&self) -> u64 {
         fs::metadata(self.path().join(RESERVE)).map_or(0, |metadata| metadata.blocks() * 512)
     }
 
-    /// Allocates the reserve if it doesn't exist and the disk has plenty of space. Blocks on disk I/O.
+    /// Allocates the reserved space if it doesn't exist and the disk has plenty of space. Blocks on disk I/O.
     ///
     /// # Errors
     /// The allocation failed, or the file system doesn't support `fallocate`.
@@ -146,7 +151,7 @@ impl DataDir {
 
     pub(super) fn release_reserve(&self) {
         if let Err(error) = durable::remove_if_exists(&self.path().join(RESERVE)) {
-            tracing::warn!(%error, "could not delete the reserve file");
+            tracing::warn!(%error, "cannot delete the reserve file");
         }
     }
 }

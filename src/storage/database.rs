@@ -1,6 +1,6 @@
 //! The RocksDB database of the log. This is the only file that uses RocksDB.
 //!
-//! The log records have a column family of their own. Its table files then contain only consecutive records, so RocksDB
+//! The log entries have a column family of their own. Its table files then contain only consecutive entries, so RocksDB
 //! moves them to the lowest level without rewriting them, and deletes whole files after a purge.
 
 use std::{
@@ -86,7 +86,7 @@ fn column_family(name: &str, write_buffer_bytes: usize) -> ColumnFamilyDescripto
     table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     table.set_block_size(32 << 10);
     options.set_block_based_table_factory(&table);
-    // Records are written to a table once, rarely read and soon deleted, so compression costs more than it saves.
+    // Entries are written to a table once, rarely read and soon deleted, so compression costs more than it saves.
     options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(3);
@@ -106,7 +106,7 @@ impl Database {
         if must_exist && !path.join("CURRENT").try_exists().context("access", path)? {
             return Err(OpenError::corrupt(
                 path.display(),
-                "the log is missing, although this node had one",
+                "the log is missing, but the data directory is already initialized",
             ));
         }
         let torn_tail = wal::verify(path, must_exist)?;
@@ -144,10 +144,10 @@ impl Database {
         StorageError::Corrupt(Corruption::new(location, problem))
     }
 
-    /// Returns a reader for a point-in-time view of the records in `range`.
+    /// Returns a reader for a point-in-time view of the entries in `range`.
     pub(super) fn records(&self, range: Range<u64>) -> RecordReader<'_> {
         let mut options = ReadOptions::default();
-        // Without a lower bound, the iterator would have to skip deleted records.
+        // Without a lower bound, the iterator would have to skip deleted entries.
         options.set_iterate_lower_bound(record::log_key(range.start));
         options.set_iterate_upper_bound(record::log_key(range.end));
         options.set_readahead_size(READ_AHEAD_BYTES);
@@ -160,7 +160,7 @@ impl Database {
         }
     }
 
-    /// Returns the index of the first record on disk, whether it was purged or not.
+    /// Returns the index of the first entry on disk, whether it was purged or not.
     pub(super) fn first_on_disk(&self) -> Result<Option<u64>, StorageError> {
         let mut iterator = self.db.raw_iterator_cf(self.log());
         iterator.seek_to_first();
@@ -185,7 +185,7 @@ impl Database {
         result.map_err(|error| self.error("write to", error))
     }
 
-    /// Deletes the files that contain only records before `end`. The purge of these records must be durable.
+    /// Deletes the files that contain only entries before `end`. The purge of these entries must be durable.
     pub(super) fn delete_files_before(&self, end: u64) -> Result<(), StorageError> {
         let result = self
             .db
@@ -231,7 +231,7 @@ fn open_error(path: PathBuf, error: rocksdb::Error, torn_tail: Option<String>) -
     }
 }
 
-/// Reads consecutive records. It must not be used after an error.
+/// Reads consecutive entries. It must not be used after an error.
 pub(super) struct RecordReader<'a> {
     iterator: DBRawIterator<'a>,
     database: &'a Database,
@@ -240,10 +240,10 @@ pub(super) struct RecordReader<'a> {
 }
 
 impl RecordReader<'_> {
-    /// Returns the next record, or `None` after the last one.
+    /// Returns the next entry, or `None` after the last one.
     ///
     /// # Errors
-    /// [`StorageError::Corrupt`] for a damaged or missing record.
+    /// [`StorageError::Corrupt`] for a damaged or missing entry.
     pub(super) fn next(&mut self) -> Result<Option<Record>, StorageError> {
         if self.is_positioned {
             self.iterator.next();
@@ -261,7 +261,7 @@ impl RecordReader<'_> {
         let index = self.next_index;
         match record::log_index(key) {
             Some(found) if found == index => {}
-            Some(found) => return Err(self.corrupt(&format!("record is missing, the next one is {found}"))),
+            Some(found) => return Err(self.corrupt(&format!("entry is missing, the next one is {found}"))),
             None => return Err(self.corrupt("found a key that isn't a log index")),
         }
         let bytes = Bytes::copy_from_slice(record::decode(key, value).map_err(|problem| self.corrupt(problem))?);
@@ -269,7 +269,7 @@ impl RecordReader<'_> {
         Ok(Some(Record { index, bytes }))
     }
 
-    /// Returns a corruption error for the next record.
+    /// Returns a corruption error for the next entry.
     pub(super) fn corrupt(&self, problem: &str) -> StorageError {
         let location = format!("{}, log index {}", self.database.path.display(), self.next_index);
         StorageError::Corrupt(Corruption::new(location, problem))

@@ -5,8 +5,8 @@ use std::{error::Error, fmt, io, path::Path, path::PathBuf, sync::Arc};
 /// Stored data that differs from what was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{location} is corrupt: {problem}. Nothing was changed. To replace this node, remove the member from the cluster, \
-     keep its data directory for analysis, and add a new member with an empty directory"
+    "{location} is corrupt: {problem}. Nothing was changed. Keep this node stopped, and \
+     keep its data directory for analysis; this version cannot replace a member"
 )]
 pub struct Corruption {
     /// The file and, if known, the byte offset or log index.
@@ -28,7 +28,7 @@ impl Corruption {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The operating system denied access.
-    #[error("no permission to {action} {}: grant it to the user that runs this node, or choose another data directory", path.display())]
+    #[error("cannot {action} {}: permission denied; grant access to the user that runs this node, or choose another data directory", path.display())]
     Permission {
         /// The path that can't be accessed.
         path: PathBuf,
@@ -126,11 +126,12 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
 }
 
 /// An error from an open store. The node must stop afterwards, because in-flight writes may or may not be on
-/// disk. The exceptions are [`StorageError::Order`], [`StorageError::Misused`] and [`StorageError::DamagedSnapshot`].
+/// disk. The exceptions are [`StorageError::Order`], [`StorageError::InvalidOperation`] and
+/// [`StorageError::DamagedSnapshot`].
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     /// The file system or the database failed.
-    #[error("can't {action} {}: {source}", path.display())]
+    #[error("cannot {action} {}: {source}", path.display())]
     Failed {
         /// The affected path.
         path: PathBuf,
@@ -148,17 +149,17 @@ pub enum StorageError {
     /// The store is closed. This operation had no effect.
     #[error("storage is closed")]
     Closed,
-    /// The log records aren't consecutive. None of them was appended.
-    #[error("log record {found} is out of order: expected {expected}")]
+    /// The log entries aren't consecutive. None of them was appended.
+    #[error("log entry {found} is out of order: expected {expected}")]
     Order {
         /// The index that should come next.
         expected: u64,
-        /// The index of the record.
+        /// The index of the entry.
         found: u64,
     },
     /// The caller violated the contract of the store. This operation had no effect.
     #[error("invalid use of storage: {0}")]
-    Misused(&'static str),
+    InvalidOperation(&'static str),
     /// A snapshot from another node is incomplete or damaged. It was deleted and can be requested again.
     #[error("received snapshot {id} is damaged: {problem}")]
     DamagedSnapshot {

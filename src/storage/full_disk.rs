@@ -35,7 +35,7 @@ pub(super) struct DatabaseConfig {
 }
 
 impl DatabaseConfig {
-    /// Opens the database. Deletes the reserve first if there is too little space.
+    /// Opens the database. Deletes the reserve file first if there is too little space.
     pub(super) fn open(&self, must_exist: bool) -> Result<Database, OpenError> {
         if !self.has_space() {
             self.data_dir.release_reserve();
@@ -92,7 +92,7 @@ impl Shared {
         state.is_disk_full = false;
         state.resumed_at = Some(Instant::now());
         drop(state);
-        tracing::info!("log writes continue");
+        tracing::info!("log writes resumed");
     }
 
     /// Waits until the file system reports space. A retry waits in any case, because the last report was wrong. Returns

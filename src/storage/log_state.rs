@@ -1,4 +1,4 @@
-//! The state of the log in memory: its bounds, its newest records, and how much of it is durable.
+//! The state of the log in memory: its bounds, its newest entries, and how much of it is durable.
 //!
 //! ```text
 //!        start            tail_start      durable_end      next
@@ -6,20 +6,20 @@
 //!          ├──────────────────┼────────────────┼─────────────┤
 //! ```
 //!
-//! Records before `tail_start` are on disk, and no pending write changes them except a purge. A reader that creates its
+//! Entries before `tail_start` are on disk, and no pending write changes them except a purge. A reader that creates its
 //! view of the database while it holds the lock of this state therefore finds all of them.
 
 use std::{collections::VecDeque, ops::Range};
 
 use super::{error::StorageError, record::Record};
 
-/// The memory that a record in the tail needs in addition to its bytes.
+/// The memory that an entry in the tail needs in addition to its bytes.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug)]
 struct TailRecord {
     record: Record,
-    /// The sequence number of the write that puts the record on disk.
+    /// The sequence number of the write that puts the entry on disk.
     sequence: u64,
 }
 
@@ -35,17 +35,17 @@ pub(super) struct LogState {
     tail_max_bytes: usize,
 }
 
-/// The locations of the records in a range.
+/// The locations of the entries in a range.
 #[derive(Debug)]
 pub(super) struct RecordLocations {
-    /// The first records, which must be read from disk.
+    /// The first entries, which must be read from disk.
     pub(super) disk: Range<u64>,
-    /// The remaining records, which are in memory.
+    /// The remaining entries, which are in memory.
     pub(super) tail: Vec<Record>,
 }
 
 impl LogState {
-    /// Creates an empty log that starts at `start`. `is_purged` tells whether records before it were purged.
+    /// Creates an empty log that starts at `start`. `is_purged` tells whether entries before it were purged.
     pub(super) fn new(start: u64, is_purged: bool, tail_max_bytes: usize) -> Self {
         Self {
             start,
@@ -58,27 +58,27 @@ impl LogState {
         }
     }
 
-    /// Returns the indexes of the log. The range is empty if there are no records.
+    /// Returns the indexes of the log. The range is empty if there are no entries.
     pub(super) fn range(&self) -> Range<u64> {
         self.start..self.next
     }
 
-    /// Returns whether records before the start were purged. If so, the first record of an empty log must be at the
+    /// Returns whether entries before the start were purged. If so, the first entry of an empty log must be at the
     /// start.
     pub(super) fn is_purged(&self) -> bool {
         self.is_purged
     }
 
-    /// Returns the index after the last record that would survive a power loss.
+    /// Returns the index after the last entry that would survive a power loss.
     pub(super) fn durable_end(&self) -> u64 {
         self.durable_end
     }
 
-    /// Appends the records of write number `sequence`. Returns whether this moved the start of the log. An empty
+    /// Appends the entries of write number `sequence`. Returns whether this moved the start of the log. An empty
     /// log from which nothing was purged may start at any index.
     ///
     /// # Errors
-    /// [`StorageError::Order`] if the records don't follow the last one or each other. None of them is appended then.
+    /// [`StorageError::Order`] if the entries don't follow the last one or each other. None of them is appended then.
     pub(super) fn append(&mut self, records: &[Record], sequence: u64) -> Result<bool, StorageError> {
         let Some(first) = records.first() else { return Ok(false) };
         let is_new = self.start == self.next && !self.is_purged;
@@ -104,14 +104,14 @@ impl LogState {
         Ok(moves_start)
     }
 
-    /// Appends a record that was read from disk.
+    /// Appends an entry that was read from disk.
     pub(super) fn load(&mut self, record: Record) {
         self.push(record, 0);
         self.durable_end = self.next;
         self.evict();
     }
 
-    /// Removes all records from `from` on, and returns their indexes.
+    /// Removes all entries from `from` on, and returns their indexes.
     pub(super) fn truncate_from(&mut self, from: u64) -> Range<u64> {
         let removed_range = from.clamp(self.start, self.next)..self.next;
         while let Some(entry) = self.tail.pop_back_if(|entry| entry.record.index >= from) {
@@ -122,7 +122,7 @@ impl LogState {
         removed_range
     }
 
-    /// Removes all records through `through`, which may be beyond the last one. Returns the removed indexes.
+    /// Removes all entries through `through`, which may be beyond the last one. Returns the removed indexes.
     pub(super) fn purge_through(&mut self, through: u64) -> Range<u64> {
         let removed_range = self.start..(through + 1).max(self.start);
         while let Some(entry) = self.tail.pop_front_if(|entry| entry.record.index <= through) {
@@ -142,7 +142,7 @@ impl LogState {
         self.evict();
     }
 
-    /// Locates the records of a range. Includes at most `max_bytes` from the tail, but at least one record in total.
+    /// Locates the entries of a range. Includes at most `max_bytes` from the tail, but at least one entry in total.
     pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> RecordLocations {
         let range = range.start.max(self.start)..range.end.min(self.next);
         let tail_start = self.tail_start();
@@ -171,7 +171,7 @@ impl LogState {
         self.tail.push_back(TailRecord { record, sequence });
     }
 
-    /// Removes the oldest records from the tail while it is too large, but only those that are on disk.
+    /// Removes the oldest entries from the tail while it is too large, but only those that are on disk.
     fn evict(&mut self) {
         while self.tail_bytes > self.tail_max_bytes && self.tail_start() < self.durable_end {
             let Some(oldest) = self.tail.pop_front() else { break };

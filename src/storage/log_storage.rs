@@ -10,13 +10,13 @@ use super::{
     record::{Marker, Record},
 };
 
-/// A log of opaque records, with markers. Writes are readable immediately, and reach the disk in the order of the
+/// A log of opaque entries, with markers. Writes are readable immediately, and reach the disk in the order of the
 /// calls. `done` is called once a write has been synced. After a failed write, no later write succeeds. A write
 /// blocks only while the queue of pending writes is full.
 pub trait LogStorage: Debug + Send + Sync + 'static {
-    /// Appends records. Without records, `done` is called once all earlier writes are on disk.
+    /// Appends entries. Without entries, `done` is called once all earlier writes are on disk.
     ///
-    /// If the records would leave a gap or overlap, none is appended, and `done` receives [`StorageError::Order`]. An
+    /// If the entries would leave a gap or overlap, none is appended, and `done` receives [`StorageError::Order`]. An
     /// empty log from which nothing was purged may start at any index.
     fn append(&self, records: Vec<Record>, done: Done);
 
@@ -27,23 +27,23 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// Returns the latest value of a marker, whether it is on disk or not.
     fn marker(&self, marker: Marker) -> Option<Bytes>;
 
-    /// Removes all records from `index` on. The removal is durable before any later append is confirmed.
+    /// Removes entries at and after `index`. The truncation is durable before any later append completes.
     ///
     /// # Errors
     /// The store is stopped or closed.
     fn truncate_from(&self, index: u64) -> Result<(), StorageError>;
 
-    /// Removes all records through `index`, and sets [`Marker::Purged`] in the same write. `index` may be beyond the
-    /// last record. The snapshot that covers the records must already be durable.
+    /// Removes all entries through `index`, and sets [`Marker::Purged`] in the same write. `index` may be beyond the
+    /// last entry. The snapshot that covers the entries must already be durable.
     ///
     /// # Errors
     /// The store is stopped or closed.
     fn purge_through(&self, index: u64, purged_marker: Bytes) -> Result<(), StorageError>;
 
-    /// Returns the records of a range, up to `max_bytes`, but at least one if there is any. May block on disk I/O.
+    /// Returns the entries of a range, up to `max_bytes`, but at least one if there is any. May block on disk I/O.
     ///
     /// # Errors
-    /// The store is stopped or closed, or a record is damaged.
+    /// The store is stopped or closed, or an entry is damaged.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError>;
 
     /// Like [`LogStorage::read`], but never blocks. Returns `None` if it would have to.
@@ -52,6 +52,6 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// The store is stopped or closed.
     fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError>;
 
-    /// Returns the indexes of the first and the last record, whether they are on disk or not.
+    /// Returns the indexes of the first and the last entry, whether they are on disk or not.
     fn bounds(&self) -> (Option<u64>, Option<u64>);
 }

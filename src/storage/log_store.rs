@@ -32,7 +32,7 @@ const FORMAT: u32 = 1;
 /// The memory limits of a log.
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
-    /// The maximum size of the newest records that are kept in memory. Records that wait for the disk can exceed it.
+    /// The maximum size of the newest entries that are kept in memory. Entries that wait for the disk can exceed it.
     pub tail_max_bytes: usize,
     /// The size of RocksDB's write buffer. There are at most three of them.
     pub write_buffer_bytes: usize,
@@ -58,7 +58,7 @@ pub struct LogStats {
     pub is_disk_full: bool,
     /// The number of syncs since the log was opened.
     pub syncs: u64,
-    /// The index of the last record that would survive a power loss, if there is one.
+    /// The index of the last entry that would survive a power loss, if there is one.
     pub durable_index: Option<u64>,
 }
 
@@ -85,7 +85,7 @@ impl LogStore {
     /// Opens the log in a data directory with the default limits, or creates an empty one. Reads the whole log once,
     /// which takes about a second per GB.
     ///
-    /// `on_fatal` is called once, at the first failed write or sync or the first damaged record. After that, every
+    /// `on_fatal` is called once, at the first failed write or sync or the first damaged entry. After that, every
     /// operation returns [`StorageError::Stopped`], and the process must exit. A full disk isn't a failure: writes wait
     /// for space.
     ///
@@ -164,7 +164,7 @@ impl LogStore {
 
 impl LogStorage for LogStore {
     fn append(&self, records: Vec<Record>, done: Done) {
-        // `done` receives any error.
+        // The result can be ignored: errors are also reported to the `done` callback.
         let _ = self.0.shared.submit(Some(done), |state| {
             let moves_start = state.log.append(&records, state.next_sequence)?;
             let new_start = moves_start.then_some(state.log.range().start);
@@ -177,7 +177,9 @@ impl LogStorage for LogStore {
         // Without `done`, the next write reports that the store has stopped.
         let _ = self.0.shared.submit(done, |state| {
             if marker == Marker::Purged {
-                return Err(StorageError::Misused("only a purge may write the purged marker"));
+                return Err(StorageError::InvalidOperation(
+                    "only a purge may write the purged marker",
+                ));
             }
             state.markers[marker as usize] = Some(bytes.clone());
             Ok(Some(Operation::SetMarker(marker, bytes)))
@@ -197,7 +199,7 @@ impl LogStorage for LogStore {
 
     fn purge_through(&self, index: u64, marker: Bytes) -> Result<(), StorageError> {
         if index >= u64::MAX - 1 {
-            return Err(StorageError::Misused("can't purge through the largest index"));
+            return Err(StorageError::InvalidOperation("purge index is out of range"));
         }
         self.0.shared.submit(None, |state| {
             if state.log.is_purged() && index < state.log.range().start {
@@ -220,7 +222,7 @@ impl LogStorage for LogStore {
             return Ok(locations.tail);
         }
         let database = state.database.clone().ok_or(StorageError::Closed)?;
-        // The view of the database must match the records in memory, so it is created under the same lock.
+        // The view of the database must match the entries in memory, so it is created under the same lock.
         let reader = database.records(locations.disk.clone());
         drop(state);
         read_records(reader, locations, max_bytes).inspect_err(|error| self.0.shared.fail(error))
@@ -263,7 +265,7 @@ fn read_records(
     locations: RecordLocations,
     max_bytes: usize,
 ) -> Result<Vec<Record>, StorageError> {
-    let read_next = |_| reader.next()?.ok_or_else(|| reader.corrupt("record is missing"));
+    let read_next = |_| reader.next()?.ok_or_else(|| reader.corrupt("entry is missing"));
     let (mut records, mut bytes) = (Vec::new(), 0);
     for record in locations.disk.map(read_next).chain(locations.tail.into_iter().map(Ok)) {
         let record = record?;

@@ -26,13 +26,13 @@ const QUEUE_MAX_BYTES: usize = 64 << 20;
 const BATCH_MAX_WRITES: usize = 4_096;
 /// The maximum size of a batch. A larger write gets a batch of its own.
 const BATCH_MAX_BYTES: usize = 8 << 20;
-/// The overhead that is added to the size of each write and record for the queue and batch limits.
+/// The estimated overhead per write and per entry, counted toward the queue and batch limits.
 const OVERHEAD_BYTES: usize = 64;
 /// The queue length at which a batch is written even if no write needs a sync.
 const DEFERRED_MAX_WRITES: usize = 64;
 /// The maximum delay of writes that need no sync. After a `kill -9`, a node must know what was committed 50 ms before.
 const DEFERRED_MAX_DELAY: Duration = Duration::from_millis(40);
-// Each deleted range slows down reads a little, so purged records are only deleted once there are this many of them, or
+// Each deleted range slows down reads a little, so purged entries are only deleted once there are this many of them, or
 // once this many bytes have been written since the last deletion.
 const DELETE_AFTER_RECORDS: u64 = 8_192;
 const DELETE_AFTER_BYTES: usize = 16 << 20;
@@ -90,7 +90,7 @@ pub(super) struct State {
     pub(super) markers: [Option<Bytes>; Marker::ALL.len()],
     /// The database, or `None` if it is closed or is being reopened after a full disk.
     pub(super) database: Option<Arc<Database>>,
-    /// Purged records before this index have been deleted from disk, or their deletion is in the queue.
+    /// Purged entries before this index have been deleted from disk, or their deletion is in the queue.
     pub(super) deleted_before: u64,
     bytes_since_deletion: usize,
     pub(super) failure: Option<StorageError>,
@@ -109,7 +109,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Reads the markers and the whole log, and checks the index and the checksum of every record.
+    /// Reads the markers and the whole log, and checks the index and the checksum of every entry.
     pub(super) fn load(database: Database, tail_max_bytes: usize) -> Result<Self, StorageError> {
         let mut state = Self::default();
         for marker in Marker::ALL {
@@ -124,7 +124,7 @@ impl State {
         drop(reader);
         state.deleted_before = database.first_on_disk()?.unwrap_or(start).min(start);
         if !state.log.range().is_empty() {
-            // An existing log may contain purged records that haven't been deleted.
+            // An existing log may contain purged entries that haven't been deleted.
             state.bytes_since_deletion = DELETE_AFTER_BYTES;
         }
         state.database = Some(Arc::new(database));
@@ -154,7 +154,7 @@ impl State {
         }
     }
 
-    /// Returns the purged records to delete from disk now. The range is empty until enough have accumulated.
+    /// Returns the purged entries to delete from disk now. The range is empty until enough have accumulated.
     pub(super) fn take_delete_range(&mut self) -> Range<u64> {
         let start = self.log.range().start;
         let records = start.saturating_sub(self.deleted_before);
@@ -314,7 +314,7 @@ impl Shared {
         }
     }
 
-    /// Waits until a batch is due. Returns `None` if the store is closing and the queue is empty.
+    /// Waits until a batch is ready. Returns `None` if the store is closing and the queue is empty.
     fn wait_for_batch(&self) -> Option<MutexGuard<'_, State>> {
         let mut state = self.state.lock();
         // A commit marker usually follows an append. Sleeping with a timeout saves waking this thread for the marker.

@@ -5,7 +5,7 @@
 //!   lock               locked with flock while a process uses the directory; contains its process id
 //!   identity           the node and cluster that the directory belongs to (identity.rs)
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
-//!   log/               RocksDB database with the log records and markers (database.rs, record.rs)
+//!   log/               RocksDB database with the log entries and markers (database.rs, record.rs)
 //!   reserve            space that is released for the log when the disk is full (data_dir.rs)
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
 //! ```
@@ -13,7 +13,7 @@
 //! Writes take effect in the order in which they are submitted. A write is confirmed after it has been synced, and then
 //! survives `kill -9` and power loss.
 //!
-//! Every record, marker and file has a checksum. Damage is reported as an error with its location; nothing is repaired
+//! Every entry, marker and file has a checksum. Damage is reported as an error with its location; nothing is repaired
 //! or dropped. The only exception is the torn tail of the write-ahead log, which contains nothing that was confirmed.
 //! There is deliberately no way to salvage a damaged log: the operator removes the member and adds a new one.
 //!
@@ -47,7 +47,7 @@ pub use record::{Marker, Record};
 pub use snapshot_file::{SnapshotBytes, SnapshotFile};
 pub use snapshot_store::{ReceivedSnapshot, SnapshotStore, SnapshotWriter};
 
-/// Checks that the latest snapshot covers all purged log records, so that no part of the history is missing. Must be
+/// Checks that the latest snapshot covers all purged log entries, so that no part of the history is missing. Must be
 /// called once at startup, before the log or the snapshots are used.
 ///
 /// # Errors

@@ -1,4 +1,4 @@
-//! The encoding of log records and markers in the database.
+//! The encoding of log entries and markers in the database.
 //!
 //! ```text
 //! column family "log"       key    log index, 8 bytes, big-endian: keys sort as the log does
@@ -18,10 +18,10 @@ use bytes::Bytes;
 
 /// The newest supported format.
 const FORMAT: u8 = 1;
-/// The size of the format and the checksum.
+/// The header size: one format version byte and a four-byte checksum.
 const HEADER_BYTES: usize = 5;
 
-/// A log record: opaque bytes with a log index.
+/// A log entry: opaque bytes with a log index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The log index.
@@ -30,16 +30,16 @@ pub struct Record {
     pub bytes: Bytes,
 }
 
-/// A small value that is stored alongside the log. Markers are written in order with the records.
+/// A small value that is stored alongside the log. Markers are written in order with the entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marker {
     /// The latest vote of this node.
     Vote,
     /// The last index known to be committed. This is only a hint, and is written without a sync.
     Committed,
-    /// The last purged record. Only `purge_through` writes it.
+    /// The last purged entry. Only `purge_through` writes it.
     Purged,
-    /// The last committed record that each peer has acknowledged to this node.
+    /// Each peer's last acknowledged and committed log id, used to detect data loss on the peer.
     Acknowledged,
 }
 
@@ -60,12 +60,12 @@ impl Marker {
 /// The key under which the first index of the log is stored.
 pub(super) const START_KEY: [u8; 1] = *b"s";
 
-/// Returns the key of a record.
+/// Returns the key of an entry.
 pub(super) fn log_key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-/// Returns the index of the record with this key, or `None` if it isn't the key of a record.
+/// Returns the index of the entry with this key, or `None` if it isn't the key of an entry.
 pub(super) fn log_index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.try_into().ok()?))
 }

@@ -96,7 +96,7 @@ impl SnapshotStore {
         &self.0.directory
     }
 
-    /// Returns the free space on the disk in bytes, without the reserve.
+    /// Returns the free space on the disk in bytes, excluding reserved space.
     ///
     /// # Errors
     /// The file system can't report its free space.
@@ -105,8 +105,8 @@ impl SnapshotStore {
     }
 
     /// Returns the free space if it is too small for a snapshot of `size_bytes`. If the snapshot fits only without
-    /// the reserve, deletes the reserve. This is worth it, because the log is purged after a new snapshot, which frees
-    /// more space.
+    /// the reserved space, deletes the reserve file. This is worth it, because the log is purged after a new snapshot,
+    /// which frees more space.
     #[must_use]
     pub fn shortage(&self, size_bytes: u64) -> Option<u64> {
         let data_dir = &self.0.data_dir;
@@ -132,11 +132,11 @@ impl SnapshotStore {
     /// digits, `-`, `_` and `.`, and doesn't start with a dot.
     ///
     /// # Errors
-    /// [`StorageError::Misused`] for an invalid id; [`StorageError::Failed`] if the file can't be created.
+    /// [`StorageError::InvalidOperation`] for an invalid id; [`StorageError::Failed`] if the file can't be created.
     pub fn create(&self, id: &str, index: u64) -> Result<SnapshotWriter, StorageError> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
         if id.is_empty() || id.len() > ID_MAX_BYTES || id.starts_with('.') || !id.bytes().all(is_allowed) {
-            return Err(StorageError::Misused("invalid snapshot id"));
+            return Err(StorageError::InvalidOperation("invalid snapshot id"));
         }
         let number = self.0.next_file_number.fetch_add(1, Ordering::Relaxed);
         let name = format!("{index:0INDEX_DIGITS$}-{id}.{number}.{PARTIAL}");
@@ -159,7 +159,7 @@ impl SnapshotStore {
     /// See [`SnapshotStore::create`]. [`StorageError::DamagedSnapshot`] if the file is too short for a snapshot.
     pub fn receive(&self, id: &str, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
         let Some(body_bytes) = size_bytes.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(damaged(id, "shorter than a footer".to_owned()));
+            return Err(damaged(id, "file is too short to contain a footer".to_owned()));
         };
         Ok(ReceivedSnapshot {
             writer: self.create(id, index)?,
@@ -284,7 +284,7 @@ impl Drop for SnapshotWriter {
     fn drop(&mut self) {
         // After a commit, no file has this path.
         if let Err(error) = durable::remove_if_exists(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "could not delete partial snapshot");
+            tracing::warn!(path = %self.path.display(), %error, "cannot delete partial snapshot");
         }
     }
 }
@@ -306,7 +306,7 @@ impl ReceivedSnapshot {
     /// # Errors
     /// [`StorageError::DamagedSnapshot`] if the snapshot is incomplete or damaged; [`StorageError::Failed`]
     /// if the file can't be written.
-    pub fn verified(&mut self) -> Result<SnapshotFile, StorageError> {
+    pub fn verify_and_sync(&mut self) -> Result<SnapshotFile, StorageError> {
         if let Some(file) = &self.file {
             return Ok(file.clone());
         }
@@ -328,7 +328,7 @@ impl ReceivedSnapshot {
     /// # Errors
     /// See [`ReceivedSnapshot::verified`] and [`SnapshotWriter::commit`].
     pub fn commit(mut self) -> Result<SnapshotFile, StorageError> {
-        let partial = self.verified()?;
+        let partial = self.verify_and_sync()?;
         let mut is_retry = false;
         loop {
             match self.writer.store.commit(&partial) {

@@ -101,10 +101,10 @@ pub(super) fn key_hash(change: &Change) -> u64 {
 pub(super) struct Step {
     pub(super) changes: Changes,
     pub(super) revision: Revision,
-    /// Whether the step includes the group's newest change.
+    /// Whether the watcher has caught up with its group after this step.
     pub(super) is_last: bool,
     last_offset: Offset,
-    /// Keeps a replaced state from being freed under the hub's lock, which can take seconds.
+    /// Keeps the old view alive until the hub's lock is released, because dropping a view can take seconds.
     _diff_base: Option<Arc<View>>,
 }
 

@@ -348,7 +348,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Waits for the next delivery. The caller must have sent the previous one. Cancel-safe.
+    /// Waits for the next delivery. Call this only after sending the previous delivery to the client. Cancel-safe.
     pub async fn next(&mut self) -> Delivery {
         let notify = Arc::clone(&self.notify);
         loop {
@@ -361,7 +361,7 @@ impl Watch {
         }
     }
 
-    /// Returns the next delivery if one is ready. The caller must have sent the previous one.
+    /// Returns the next delivery if one is ready. Call this only after sending the previous delivery to the client.
     pub fn try_next(&mut self) -> Option<Delivery> {
         self.is_drained = false;
         if let Some((view, reset)) = self.initial_snapshot.take() {

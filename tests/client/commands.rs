@@ -202,7 +202,11 @@ fn wait_succeeds_only_with_enough_instances() {
     registry.put("web", "1");
     let output = roster(&address, &["wait", "web", "--count", "2", "--timeout", "300ms"]);
     assert_eq!(output.code, Some(1), "{output:?}");
-    assert!(output.err.contains("after 300ms: 1, expected 2"), "{}", output.err);
+    assert!(
+        output.err.contains("after 300ms: found 1, expected 2"),
+        "{}",
+        output.err
+    );
     let child = RunningCommand::start(&address, &["wait", "web", "--count", "2"]);
     registry.put("web", "2");
     assert_eq!(child.wait().assert_success().out, "2 serving instances of web\n");

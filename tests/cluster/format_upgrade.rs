@@ -38,7 +38,8 @@ fn set_format() -> Proposal {
 fn format_error() -> String {
     let own = env!("CARGO_PKG_VERSION");
     format!(
-        "cannot read format {NEWER}, in use since 9.8.7: this is version {own}. Start 9.8.7 or newer; the data is intact"
+        "cannot read format {NEWER}, introduced in 9.8.7: this is version {own}. Start 9.8.7 or newer; \
+         the data is intact"
     )
 }
 

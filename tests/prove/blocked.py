@@ -103,7 +103,7 @@ class Reader:
     "leader-with-stuck-api-threads-is-replaced",
     limit_s=150,
     logs={
-        "the API's threads are stuck": "the check stops them",
+        "API runtime is unresponsive": "the check stops them",
         "stopping after a fatal error": "the check stops the API's threads, so the node exits",
     },
 )

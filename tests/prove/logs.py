@@ -10,7 +10,7 @@ from pathlib import Path
 SUSPICIOUS = re.compile(r"^\d{4}-\d\d-\d\dT\S+Z +(WARN|ERROR) |panicked at")
 REPORTED_MAX = 3
 # These lines are caused by the machine, not by the node.
-EXPECTED_ALWAYS = {"the disk is slow: a write has been waiting": "a sync takes seconds on a busy machine"}
+EXPECTED_ALWAYS = {"the disk is slow: a log write is still pending": "a sync takes seconds on a busy machine"}
 
 
 def surprises(text: str, expected: dict) -> list:

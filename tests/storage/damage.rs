@@ -39,7 +39,7 @@ fn check_corrupt(directory: &Path, names: &[&str]) -> String {
         assert!(message.contains(name), "{message:?} should name {name:?}");
     }
     assert!(
-        message.contains("remove the member") && message.contains("add a new member"),
+        message.contains("Keep this node stopped") && message.contains("cannot replace a member"),
         "{message}"
     );
     message

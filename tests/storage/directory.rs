@@ -49,7 +49,7 @@ fn identity_cannot_be_changed() {
     data_dir.save_identity(&identity(1)).unwrap();
     assert!(matches!(
         data_dir.save_identity(&identity(2)),
-        Err(StorageError::Misused(_))
+        Err(StorageError::InvalidOperation(_))
     ));
     drop(data_dir);
     let data_dir = DataDir::open(directory.path()).unwrap();
@@ -67,7 +67,7 @@ fn only_one_concurrent_identity_is_saved() {
     });
     let rejections = results
         .iter()
-        .filter(|result| matches!(result, Err(StorageError::Misused(_))));
+        .filter(|result| matches!(result, Err(StorageError::InvalidOperation(_))));
     assert_eq!(rejections.count(), 3, "{results:?}");
     let winner = data_dir.identity().unwrap().clone();
     drop(data_dir);
@@ -179,7 +179,7 @@ fn directory_without_permission_is_rejected() {
         println!("skipped 1: setpriv isn't installed");
         return;
     };
-    assert!(output.contains("no permission to"), "{output}");
+    assert!(output.contains("permission denied; grant access"), "{output}");
     assert!(
         output.contains("closed") && output.contains("choose another data directory"),
         "{output}"

@@ -150,7 +150,7 @@ fn confirmed_records_survive_kill_9() {
 fn check_failed(output: &str, cause: &str, directory: &Path) {
     assert!(output.contains("stopped permanently"), "{output}");
     assert!(
-        output.contains("fatal: can't write to") && output.contains(cause),
+        output.contains("fatal: cannot write to") && output.contains(cause),
         "{output}"
     );
     let (_, confirmed) = output

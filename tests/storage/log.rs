@@ -281,7 +281,7 @@ fn out_of_sequence_records_are_rejected() {
     }
     assert!(matches!(
         set_marker(&log, Marker::Purged, b"no"),
-        Err(StorageError::Misused(_))
+        Err(StorageError::InvalidOperation(_))
     ));
     append(&log, records(3..4, 1)).unwrap();
     assert_eq!(read_all(&log), records(0..4, 1));

@@ -215,7 +215,7 @@ fn receive(snapshots: &SnapshotStore, bytes: &[u8], size_bytes: u64) -> Result<S
     for chunk in bytes.chunks(10_001) {
         receiver
             .write_all(chunk)
-            .map_err(|_| StorageError::Misused("rejected during the transfer"))?;
+            .map_err(|_| StorageError::InvalidOperation("rejected during the transfer"))?;
     }
     receiver.commit()
 }
@@ -256,7 +256,7 @@ fn incomplete_or_corrupt_peer_snapshot_is_rejected() {
         );
     }
     let error = receive(&snapshots, &[&file[..], b"more"].concat(), sent.size_bytes).expect_err("too many bytes");
-    assert!(matches!(error, StorageError::Misused(_)), "{error:?}");
+    assert!(matches!(error, StorageError::InvalidOperation(_)), "{error:?}");
     assert_eq!(names(&snapshots).len(), 1);
     assert_eq!(snapshots.latest().unwrap().index, 1);
 
@@ -272,11 +272,11 @@ fn invalid_snapshot_id_is_rejected() {
     let snapshots = open_snapshots(directory.path());
     for id in ["", ".hidden", "../up", "a/b", "a b", "ä", &"x".repeat(101)] {
         assert!(
-            matches!(snapshots.create(id, 1), Err(StorageError::Misused(_))),
+            matches!(snapshots.create(id, 1), Err(StorageError::InvalidOperation(_))),
             "{id:?}"
         );
         assert!(
-            matches!(snapshots.receive(id, 1, 100), Err(StorageError::Misused(_))),
+            matches!(snapshots.receive(id, 1, 100), Err(StorageError::InvalidOperation(_))),
             "{id:?}"
         );
     }

@@ -60,8 +60,8 @@ macro_rules! reasons {
                 ms.map(Duration::from_millis)
             }
 
-            /// Returns whether this reason is a rejection by the state machine. A rejection applies to all attempts of
-            /// a write.
+            /// Returns whether the state machine rejected the write. Unlike other errors, this result covers every
+            /// attempt of the write.
             #[must_use]
             pub fn is_rejection(self) -> bool {
                 match self { $(Self::$reason => $is_rejection,)* }

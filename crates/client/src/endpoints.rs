@@ -22,7 +22,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     /// The list or one of its items is empty.
-    #[error("empty endpoint: expected host:port,host:port")]
+    #[error("empty endpoint: expected a comma-separated list of host:port")]
     Empty,
     /// The list has too many endpoints.
     #[error("too many endpoints: {0}, but at most {ENDPOINTS_MAX} are allowed")]

@@ -154,7 +154,7 @@ impl LeaseRenewer {
             let held_until = self.held_until();
             emit(KeepAliveEvent::Renewed { response, held_until });
             request.seq += 1;
-            // Keep reading until the next renewal is due, to fail over as soon as the stream breaks.
+            // Keep reading until the next renewal, to fail over as soon as the stream breaks.
             if let Ok(Err(status)) = tokio::time::timeout(self.time_until_due(), stream.receive(request.seq)).await {
                 return Err(node.error(ErrorKind::from_status(&status, Duration::ZERO)));
             }
@@ -214,7 +214,7 @@ pub enum KeepAliveEvent {
     Renewed {
         /// The response to the renewal.
         response: v1::RenewResponse,
-        /// The time until which the lease is guaranteed not to expire, even without further renewals.
+        /// The deadline before which the lease is guaranteed not to expire, even without further renewals.
         held_until: Moment,
     },
     /// A node failed to renew the lease, and the next one is tried.

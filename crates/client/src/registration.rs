@@ -52,7 +52,7 @@ pub enum RegistrationState {
     Held {
         /// The response to the latest Register call.
         response: Arc<v1::RegisterResponse>,
-        /// The time until which the lease is guaranteed not to expire, even without further renewals.
+        /// The deadline before which the lease is guaranteed not to expire, even without further renewals.
         held_until: Moment,
     },
     /// No renewal was acknowledged in time, so the lease can expire at any moment. The client re-registers the instance
@@ -77,7 +77,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Starts to register the instance with a lease of its own, and returns immediately. While the cluster is
+    /// Starts to register the instance with a dedicated lease, and returns immediately. While the cluster is
     /// unavailable, the client keeps trying.
     ///
     /// The instance must have an id. An incarnation of 0 is replaced by the current time. The default TTL is 15 s.
@@ -125,7 +125,7 @@ impl Registration {
                     let error = Error::clone(&error);
                     // The write may have been applied nevertheless. If so, `close` deregisters the instance.
                     if let Err(error) = registration.close().await {
-                        tracing::debug!(error = %error, "could not deregister after a failed registration");
+                        tracing::debug!(error = %error, "cannot deregister after a failed registration");
                     }
                     return Err(error);
                 }

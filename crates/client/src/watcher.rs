@@ -154,7 +154,7 @@ impl Watcher {
                     }
                 }
                 Kind::Progress => {
-                    // A position in the middle of a step would mark the step as complete.
+                    // Don't advance the position while changes are buffered: a resumed watch would skip them.
                     if self.buffer.is_empty() && message.position.is_some() {
                         self.view.position.clone_from(&message.position);
                     }

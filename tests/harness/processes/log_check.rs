@@ -4,14 +4,14 @@
 /// Expected warnings: a part of each message, and the reason why it may appear.
 const EXPECTED: [(&str, &str); 4] = [
     (
-        "the disk is slow: a write has been waiting",
+        "the disk is slow: a log write is still pending",
         "an fsync can take seconds on a busy machine",
     ),
     (
         "rejected invalid append",
         "a test sends invalid messages in a node's name",
     ),
-    ("low limit of open files", "a test starts nodes with a low limit"),
+    ("low file descriptor limit", "a test starts nodes with a low limit"),
     ("client limit reached", "a test opens too many connections"),
 ];
 
@@ -35,7 +35,7 @@ fn level(line: &str) -> Option<&str> {
 fn warnings_errors_and_panics_are_unexpected() {
     let log = "\
 2026-11-21T12:00:00.000001Z  INFO roster::server: starting node=n1
-2026-11-21T12:00:00.000002Z  WARN roster::server::disk: the disk is slow: a write has been waiting oldest_ms=2100
+2026-11-21T12:00:00.000002Z  WARN roster::server::disk: the disk is slow: a log write is still pending oldest_ms=2100
 2026-11-21T12:00:00.000003Z  WARN roster::node: gave up waiting for calls in flight
 2026-11-21T12:00:00.000004Z ERROR roster::server: stopping after a fatal error reason=\"INFO\"
 2026-11-21T12:00:00.000005Z DEBUG roster::service: an ERROR of its own

@@ -1,4 +1,4 @@
-//! Floods of connections to a node with a low limit of open files. If the database can't open its next file, the node
+//! Floods of connections to a node with a low file descriptor limit. If the database can't open its next file, the node
 //! stops. If other nodes can't connect, the node drops out of the cluster.
 
 use std::{net::SocketAddr, time::Duration};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{canary::Canary, frames::RawConnection};
 use crate::harness::processes::{Cluster, TIMEOUT};
 
-/// The limit of open files. It suffices for the database, the connections between nodes and some clients.
+/// The file descriptor limit. It suffices for the database, the connections between nodes and some clients.
 const FILES_MAX: u32 = 512;
 /// The duration of the flood of silent connections.
 const FLOOD_DURATION: Duration = Duration::from_secs(12);
@@ -72,7 +72,7 @@ async fn client_flood_leaves_enough_files_for_node() {
             cluster.logs()
         );
     }
-    assert!(!cluster.logs().contains("could not accept"), "{}", cluster.logs());
+    assert!(!cluster.logs().contains("cannot accept"), "{}", cluster.logs());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,7 +16,7 @@ use crate::{
     stragglers::{self, Stragglers},
 };
 
-/// The usual limit of open files.
+/// The usual file descriptor limit.
 const FILES_USUAL: u64 = 1_024;
 /// The average interval at which a flapping link changes its state.
 const FLAP_EVERY: Duration = Duration::from_millis(200);

@@ -17,7 +17,7 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(2);
 /// The log message of a node when its disk becomes full.
 const LOW_SPACE: &str = "low disk space: delete files";
 /// The log message of a node when there is enough free space again.
-const ENOUGH_AGAIN: &str = "enough disk space again";
+const ENOUGH_AGAIN: &str = "disk space recovered";
 /// The error reason with which registrations are rejected.
 const REFUSED: &str = "DISK_FULL";
 /// The counter of log lines that were dropped because nobody read them.
