@@ -191,10 +191,7 @@ impl Hub {
                     drop(inner);
                     let backlog = self.scan(&selector, &range, Vec::new());
                     drop(range);
-                    let inner = self.lock_for_new_watch()?;
-                    let tail = inner.history.since(current);
-                    let backlog = tail.and_then(|tail| self.scan(&selector, &tail, backlog?));
-                    return Ok(self.add_watch(inner, selector, after, backlog));
+                    return self.resume(selector, after, backlog, current);
                 }
                 None => (after, Some(ResetReason::Compacted)),
             },
@@ -203,6 +200,25 @@ impl Hub {
         let mut watch = self.add_watch(inner, selector, position, Some(Vec::new()));
         watch.initial_snapshot = Some((view, reset));
         Ok(watch)
+    }
+
+    /// Opens a watch after the revision `after`, given its `backlog` through the revision `scanned`.
+    fn resume(
+        self: &Arc<Self>,
+        selector: Selector,
+        after: Revision,
+        backlog: Option<Vec<ChangeRef>>,
+        scanned: Revision,
+    ) -> Result<Watch, WatchError> {
+        let inner = self.lock_for_new_watch()?;
+        // The backlog isn't pinned yet, so a compaction during the scan may have freed its changes.
+        if after < inner.history.compacted_revision {
+            drop(inner);
+            return self.watch(selector, Start::After(after));
+        }
+        let tail = inner.history.since(scanned);
+        let backlog = tail.and_then(|tail| self.scan(&selector, &tail, backlog?));
+        Ok(self.add_watch(inner, selector, after, backlog))
     }
 
     /// Appends the matching changes of `range` to `backlog`. Returns `None` if there are too many.
@@ -475,5 +491,33 @@ impl fmt::Debug for Watch {
             .field("selector", &self.selector)
             .field("position", &self.position)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::watch::sample::{all, put};
+
+    #[test]
+    fn compaction_during_a_resume_resets_the_watch() {
+        let hub = Hub::new(HubLimits {
+            history_changes: 1_000,
+            ..HubLimits::default()
+        });
+        let publish = |revisions: std::ops::Range<u64>| {
+            let changes = revisions.map(|revision| put(revision, "web", "a", "z1")).collect();
+            hub.publish(State::default(), LogIndex(0), changes);
+        };
+        publish(1..1_001);
+        let range = hub.inner.lock().history.since(Revision(0)).unwrap();
+        let backlog = hub.scan(&all(), &range, Vec::new());
+        publish(1_001..1_500);
+
+        let mut watch = hub.resume(all(), Revision(0), backlog, Revision(1_000)).unwrap();
+        let Some(Delivery::Snapshot { reset, .. }) = watch.try_next() else {
+            panic!("expected a snapshot")
+        };
+        assert_eq!(reset, Some(ResetReason::Compacted));
     }
 }
