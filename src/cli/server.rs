@@ -28,7 +28,7 @@ struct LogArgs {
 /// Each setting is an option, an environment variable (ROSTER_*) or a key of the TOML file given with --config. Options
 /// take precedence over the environment, and the environment over the file.
 ///
-/// On SIGTERM, the node closes its watches, transfers its leadership to another node, and exits.
+/// On SIGTERM, the node transfers its leadership to another node, closes its watches, and exits.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

@@ -64,11 +64,12 @@ impl WatchArgs {
                 failure = pipe_closed() => return Err(failure),
                 event = watcher.next() => event?,
             };
+            // A resumed watch without changes receives only progress.
+            if matches!(event, WatchEvent::Step(_) | WatchEvent::Progress(_)) {
+                start_timeout = None;
+            }
             match event {
-                WatchEvent::Step(step) => {
-                    start_timeout = None;
-                    printer.print(&mut session.output, &step)?;
-                }
+                WatchEvent::Step(step) => printer.print(&mut session.output, &step)?,
                 WatchEvent::Progress(message) if session.output.is_json() => {
                     session.output.message("WatchResponse", &message)?;
                 }

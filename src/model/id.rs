@@ -64,14 +64,6 @@ impl Revision {
     }
 }
 
-impl LogIndex {
-    /// Returns the next index.
-    #[must_use]
-    pub fn next(self) -> Self {
-        Self(self.0 + 1)
-    }
-}
-
 impl LeaseId {
     /// The smallest id that a caller may choose. The state machine assigns the ids below it.
     pub const FIRST_CALLER_CHOSEN: Self = Self(1 << 62);

@@ -123,7 +123,7 @@ impl Failure {
 impl From<ProposeError> for Failure {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::NotLeader { .. } => Self::NotLeader,
+            ProposeError::NotLeader => Self::NotLeader,
             ProposeError::NoQuorum => Self::NoQuorum,
             ProposeError::Unknown => Self::Unknown,
             ProposeError::ShuttingDown => Self::ShuttingDown,
@@ -134,7 +134,7 @@ impl From<ProposeError> for Failure {
 impl From<ReadIndexError> for Failure {
     fn from(error: ReadIndexError) -> Self {
         match error {
-            ReadIndexError::NotLeader { .. } => Self::NotLeader,
+            ReadIndexError::NotLeader => Self::NotLeader,
             ReadIndexError::NoQuorum => Self::NoQuorum,
             ReadIndexError::ShuttingDown => Self::ShuttingDown,
         }

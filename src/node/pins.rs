@@ -68,14 +68,30 @@ impl Pins {
     pub(super) async fn evict_periodically(&self, current_revision: impl Fn() -> Revision) {
         loop {
             tokio::time::sleep(EVICT_INTERVAL).await;
-            // Pins share their old records, so the oldest pin determines the cost.
-            let oldest = current_revision()
-                .0
-                .saturating_sub(PINNED_MAX_BYTES / REVISION_COST_BYTES);
-            let keep = |pin: &Pin| pin.expires_at > Instant::now() && pin.state.revision().0 >= oldest;
-            self.0.lock().pins.retain(keep);
+            let revision = current_revision();
+            let pins = &mut self.0.lock().pins;
+            pins.retain(|pin| pin.expires_at > Instant::now());
+            let states = pins
+                .iter()
+                .rev()
+                .map(|pin| (pin.state.revision(), pin.state.instance_count()));
+            let excess = pins.len() - count_within_limit(states, revision);
+            pins.drain(..excess);
         }
     }
+}
+
+/// Returns how many pins fit into [`PINNED_MAX_BYTES`], given their revisions and instance counts, newest first.
+///
+/// A pin costs one record for each revision up to the next newer state, but at most as many as it contains.
+fn count_within_limit(pins: impl Iterator<Item = (Revision, usize)>, current: Revision) -> usize {
+    let (mut newer, mut records) = (current, 0);
+    pins.take_while(|&(revision, instances)| {
+        records += newer.0.saturating_sub(revision.0).min(instances as u64);
+        newer = revision;
+        records <= PINNED_MAX_BYTES / REVISION_COST_BYTES
+    })
+    .count()
 }
 
 #[cfg(test)]
@@ -83,8 +99,8 @@ mod tests {
     use super::*;
 
     /// Runs the eviction for some time, and returns the number of pins that remain.
-    async fn evict_for(pins: &Pins, duration: Duration, revision: u64) -> usize {
-        let eviction = pins.evict_periodically(|| Revision(revision));
+    async fn evict_for(pins: &Pins, duration: Duration) -> usize {
+        let eviction = pins.evict_periodically(Revision::default);
         tokio::time::timeout(duration, eviction).await.unwrap_err();
         pins.0.lock().pins.len()
     }
@@ -93,19 +109,23 @@ mod tests {
     async fn unused_pins_expire() {
         let pins = Pins::default();
         let (first, second) = (pins.pin(State::default()), pins.pin(State::default()));
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2, 0).await, 2);
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2).await, 2);
         assert!(pins.get(second).is_some(), "reading a page restarts the timeout");
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, 0).await, 1);
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL).await, 1);
         assert!(pins.get(first).is_none());
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT, 0).await, 0);
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT).await, 0);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn later_writes_evict_a_pin() {
-        let pins = Pins::default();
-        pins.pin(State::default());
+    #[test]
+    fn later_writes_evict_only_large_states() {
         let limit = PINNED_MAX_BYTES / REVISION_COST_BYTES;
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, limit).await, 1);
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, limit + 1).await, 0);
+        let count = |instances, current| {
+            let pins = [(Revision(10), instances), (Revision(0), instances)];
+            count_within_limit(pins.into_iter(), Revision(current))
+        };
+        assert_eq!(count(1_000_000, limit), 2);
+        assert_eq!(count(1_000_000, limit + 1), 1);
+        assert_eq!(count(1_000_000, limit + 11), 0);
+        assert_eq!(count(10_000, 100 * limit), 2);
     }
 }

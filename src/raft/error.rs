@@ -1,7 +1,5 @@
 //! The errors of [`Raft`](super::Raft).
 
-use crate::model::NodeId;
-
 /// An error that prevents Raft from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -38,10 +36,7 @@ pub enum InitializeError {
 pub enum ProposeError {
     /// Not appended: this node isn't the leader of the requested term.
     #[error("this node isn't the leader of the requested term")]
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<NodeId>,
-    },
+    NotLeader,
     /// Not appended: the leader hasn't heard from a quorum within its lease, or openraft's core can't keep up.
     #[error("no recent contact with a quorum")]
     NoQuorum,
@@ -58,10 +53,7 @@ pub enum ProposeError {
 pub enum ReadIndexError {
     /// This node isn't the leader.
     #[error("this node isn't the leader")]
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<NodeId>,
-    },
+    NotLeader,
     /// No quorum confirmed that this node is still the leader.
     #[error("leadership was not confirmed by a quorum")]
     NoQuorum,

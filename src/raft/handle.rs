@@ -453,12 +453,9 @@ fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<Committ
             applied: response.data,
         }),
         // Only this variant means that nothing was appended. A discarded entry may still be committed.
-        Err(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, reason, .. })) => Err(match reason {
+        Err(ClientWriteError::ForwardToLeader(ForwardToLeader { reason, .. })) => Err(match reason {
             ForwardReason::LeaseExpired => ProposeError::NoQuorum,
-            ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => {
-                let leader = leader_id.map(NodeId);
-                ProposeError::NotLeader { leader }
-            }
+            ForwardReason::NotLeader | ForwardReason::LeadershipTransfer => ProposeError::NotLeader,
         }),
         Err(
             ClientWriteError::LogEntryDiscarded(_)

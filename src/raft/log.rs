@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 
 use super::{
     codec::{self, CodecError},
+    entry_cache::EntryCache,
     fatal::Fatal,
-    tail::EntryCache,
     types::{LogId, Record, TypeConfig, Vote},
 };
 use crate::{
@@ -38,7 +38,7 @@ const READ_MAX_BYTES: usize = 2 << 20;
 #[derive(Clone, Debug)]
 pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
-    tail: Arc<Mutex<EntryCache>>,
+    entry_cache: Arc<Mutex<EntryCache>>,
     /// The latest vote of this node. It is set before the vote is stored, and so before any other node can learn of it.
     latest_vote: Arc<Mutex<Option<Vote>>>,
     /// Receives an error if a newer version wrote the log.
@@ -49,7 +49,7 @@ impl Log {
     pub(super) fn new(store: Arc<dyn LogStorage>, fatal: Fatal) -> Self {
         Self {
             store,
-            tail: Arc::default(),
+            entry_cache: Arc::default(),
             latest_vote: Arc::default(),
             fatal,
         }
@@ -111,7 +111,7 @@ impl Log {
 
     /// Reads entries from `start` up to, but not including, `end`. Returns as many as [`READ_MAX_BYTES`] allows.
     async fn read(&self, start: u64, end: u64) -> io::Result<Vec<Record>> {
-        if let Some(records) = self.tail().read(start, end, READ_MAX_BYTES) {
+        if let Some(records) = self.entry_cache().read(start, end, READ_MAX_BYTES) {
             return Ok(records);
         }
         match self
@@ -179,8 +179,8 @@ impl Log {
         (start.max(first), end.min(last.saturating_add(1)))
     }
 
-    pub(super) fn tail(&self) -> MutexGuard<'_, EntryCache> {
-        self.tail.lock()
+    pub(super) fn entry_cache(&self) -> MutexGuard<'_, EntryCache> {
+        self.entry_cache.lock()
     }
 }
 
@@ -346,9 +346,9 @@ impl RaftLogStorage<TypeConfig> for Log {
         }
         let done = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io::Error::other));
         self.store.append(records, Box::new(done));
-        let mut tail = self.tail();
+        let mut entry_cache = self.entry_cache();
         for (record, bytes) in decoded {
-            tail.push(record, bytes);
+            entry_cache.push(record, bytes);
         }
         Ok(())
     }
@@ -356,7 +356,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |last| last.index() + 1);
         self.store.truncate_from(from).map_err(io::Error::other)?;
-        self.tail().truncate_from(from);
+        self.entry_cache().truncate_from(from);
         Ok(())
     }
 
@@ -364,7 +364,7 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.store
             .purge_through(log_id.index(), encode_marker(Some(&log_id)))
             .map_err(io::Error::other)?;
-        self.tail().purge_through(log_id.index());
+        self.entry_cache().purge_through(log_id.index());
         Ok(())
     }
 }

@@ -25,6 +25,7 @@ mod apply_progress;
 mod codec;
 mod commit_notice;
 mod disk_space;
+mod entry_cache;
 mod error;
 mod failover;
 mod fatal;
@@ -39,7 +40,6 @@ mod serve;
 mod snapshot;
 mod state_machine;
 mod status;
-mod tail;
 mod timings;
 mod types;
 
@@ -49,7 +49,7 @@ pub use fatal::Fatal;
 pub use handle::{Committed, Raft};
 pub use leadership::{Lead, Leadership};
 pub use options::RaftOptions;
-pub use status::{MemberProgress, RaftStatus, Role};
+pub use status::{RaftStatus, Role};
 pub use timings::{KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, Timings};
 
 type Core = openraft::Raft<types::TypeConfig, state_machine::StateMachine>;

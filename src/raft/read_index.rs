@@ -158,10 +158,7 @@ impl ReadIndexes {
         let metrics = self.core.metrics();
         let metrics = metrics.borrow_watched();
         if role_of(&metrics) != Role::Leader {
-            let leader = metrics.current_leader.filter(|leader| *leader != metrics.id);
-            return Err(ReadIndexError::NotLeader {
-                leader: leader.map(NodeId),
-            });
+            return Err(ReadIndexError::NotLeader);
         }
         let last_ack = |id: &u64| metrics.heartbeat.as_ref()?.get(id)?.as_ref().copied();
         let membership = metrics.membership_config.membership().clone();

@@ -150,7 +150,7 @@ impl StateMachine {
         for (responder, applied) in responses {
             responder.send(applied);
         }
-        self.log.tail().evict_applied(applied.index());
+        self.log.entry_cache().evict_applied(applied.index());
     }
 }
 

@@ -1,8 +1,8 @@
 //! A node's view of its Raft state.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
-use openraft::{Instant as _, ServerState};
+use openraft::ServerState;
 
 use super::{Metrics, types::LogId};
 use crate::model::{LogIndex, NodeId, Term};
@@ -55,17 +55,8 @@ pub struct RaftStatus {
     pub snapshot_index: Option<LogIndex>,
     /// The last index that was purged from the log.
     pub purged_index: Option<LogIndex>,
-    /// The replication progress of the other nodes. Empty unless this node is the leader.
-    pub progress: BTreeMap<NodeId, MemberProgress>,
-}
-
-/// The replication progress of a follower or learner, as seen by the leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct MemberProgress {
-    /// The last index that the node is known to have, if any.
-    pub matched: Option<LogIndex>,
-    /// The time since the leader sent the latest message that the node has acknowledged.
-    pub since_last_ack: Option<Duration>,
+    /// The last index that each follower has acknowledged. Empty unless this node is the leader.
+    pub matched_indexes: BTreeMap<NodeId, LogIndex>,
 }
 
 pub(super) fn role_of(metrics: &Metrics) -> Role {
@@ -79,15 +70,12 @@ pub(super) fn role_of(metrics: &Metrics) -> Role {
 }
 
 pub(super) fn status_of(metrics: &Metrics) -> RaftStatus {
-    let mut progress: BTreeMap<NodeId, MemberProgress> = BTreeMap::new();
-    for (&node_id, matched) in metrics.replication.iter().flatten() {
-        progress.entry(NodeId(node_id)).or_default().matched = matched.map(|matched| LogIndex(matched.index()));
-    }
-    for (&node_id, sent_at) in metrics.heartbeat.iter().flatten() {
-        progress.entry(NodeId(node_id)).or_default().since_last_ack = sent_at.map(|sent_at| sent_at.elapsed());
-    }
-    progress.remove(&NodeId(metrics.id));
     let index = |id: Option<LogId>| id.map(|id| LogIndex(id.index()));
+    let followers = metrics
+        .replication
+        .iter()
+        .flatten()
+        .filter(|(id, _)| **id != metrics.id);
     RaftStatus {
         role: role_of(metrics),
         term: Term(metrics.current_term),
@@ -97,6 +85,8 @@ pub(super) fn status_of(metrics: &Metrics) -> RaftStatus {
         applied_index: index(metrics.last_applied).unwrap_or_default(),
         snapshot_index: index(metrics.snapshot),
         purged_index: index(metrics.purged),
-        progress,
+        matched_indexes: followers
+            .filter_map(|(id, matched)| Some((NodeId(*id), index(*matched)?)))
+            .collect(),
     }
 }

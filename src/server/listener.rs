@@ -57,7 +57,7 @@ impl Listener {
             config.check_loopback(address, insecure)?;
             result = result.or_else(|_| listen(address));
         }
-        let socket = result.map_err(to_error())?;
+        let socket = result.map_err(with_hint).map_err(to_error())?;
         // The configured port may be 0.
         let port = socket.local_addr().map_err(to_error())?.port();
         let (host, _) = config.listen.rsplit_once(':').unwrap_or_default();
@@ -134,6 +134,16 @@ async fn serve_connection(connection: Connection, api: Api, stop: CancellationTo
     if let Err(error) = result {
         tracing::debug!(%error, "client connection failed");
     }
+}
+
+/// Adds advice to the most common errors of binding a port.
+fn with_hint(error: io::Error) -> io::Error {
+    let hint = match error.kind() {
+        io::ErrorKind::AddrInUse => "another process, perhaps another node, uses the port",
+        io::ErrorKind::PermissionDenied => "choose port 1024 or higher",
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{error}; {hint}"))
 }
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ pub(super) fn page(node: &Node, log: LogStats) -> String {
         ("disk_full", "1 while this node's disk counts as full", disk_full.into()),
     ], [
         ("state_age_seconds", "Upper bound of the age of this node's state; -1 if unknown", age),
+        ("log_write_wait_seconds", "The age of the oldest unsynced log write", log.oldest_write_age.as_secs_f64()),
         ("uptime_seconds", "The time since this node started", status.uptime.as_secs_f64()),
     ], [
         ("watch_overflows", "Watch queue overflows caused by slow watchers", hub.overflows),

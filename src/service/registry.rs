@@ -62,7 +62,7 @@ impl Registry for RegistryService {
             return Err(unexpected_outcome());
         };
         let ids = instances.iter().map(|spec| spec.key.id.as_str().to_owned()).collect();
-        let (header, outcome) = propose(&self.node, batch, deadline).await?;
+        let (header, outcome) = execute(&self.node, batch, deadline).await?;
         let Outcome::BatchRegistered { changed } = outcome else {
             return Err(unexpected_outcome());
         };
@@ -165,14 +165,14 @@ pub(super) fn write(
     let deadline = deadline(request.metadata());
     // Validate outside the async block, so that the future doesn't capture the request.
     let write = validate_write(request.into_inner());
-    async move { propose(node, write?, deadline).await }
+    async move { execute(node, write?, deadline).await }
 }
 
 fn validate_write(request: WriteRequest) -> Result<Write, Status> {
     Write::new(request, random_id).map_err(invalid_write)
 }
 
-async fn propose(node: &Node, write: Write, deadline: Instant) -> Result<(Header<'_>, Outcome), Status> {
+async fn execute(node: &Node, write: Write, deadline: Instant) -> Result<(Header<'_>, Outcome), Status> {
     let result = node.write(write, deadline).await;
     let (revision, outcome) = result.map_err(|error| error_status(error, CallKind::Write))?;
     Ok((header(node, revision, Freshness::Linearizable), outcome))

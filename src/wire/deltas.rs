@@ -10,7 +10,7 @@ use crate::model::LeaseId;
 /// Encodes ids, which must be ascending and unique.
 #[must_use]
 pub fn ids_to_deltas(ids: &[LeaseId]) -> Vec<u64> {
-    debug_assert!(ids.is_sorted_by(|a, b| a < b), "lease ids must be ascending and unique");
+    assert!(ids.is_sorted_by(|a, b| a < b), "lease ids must be ascending and unique");
     let mut previous = 0;
     ids.iter()
         .map(|id| {

@@ -103,12 +103,6 @@ impl FieldErrors {
         &self.violations
     }
 
-    /// Returns the number of violations that were omitted because of the limits.
-    #[must_use]
-    pub fn omitted(&self) -> usize {
-        self.omitted
-    }
-
     fn is_empty(&self) -> bool {
         self.violations.is_empty()
     }
@@ -391,7 +385,7 @@ mod tests {
         })
         .unwrap_err();
         assert_eq!(errors.violations().len(), VIOLATIONS_MAX);
-        assert_eq!(errors.omitted(), 10_000 - VIOLATIONS_MAX);
+        assert_eq!(errors.omitted, 10_000 - VIOLATIONS_MAX);
         assert_eq!(errors.to_string(), "tags[0]: is wrong (and 9999 more)");
     }
 }

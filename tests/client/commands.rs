@@ -401,6 +401,32 @@ fn watch_reports_switch_to_another_node() {
 }
 
 #[test]
+fn resumed_watch_without_changes_switches_nodes() {
+    let registry = Registry::new();
+    let [mut first, second] = nodes(&registry);
+    registry.put("web", "1");
+    let arguments = [
+        "watch",
+        "--after",
+        "00000000deadbeef:1",
+        "--timeout",
+        "1s",
+        "-o",
+        "json",
+    ];
+    let child = RunningCommand::start(&endpoints(&[&first, &second]), &arguments);
+    // The second progress message arrives after the timeout for starting the watch.
+    block_until("two progress messages", || {
+        child.output().0.matches("PROGRESS").count() >= 2
+    });
+    first.stop();
+    registry.put("web", "2");
+    child.wait_for_output(r#""id":"2""#);
+    child.send(Signal::INT);
+    child.wait().assert_success();
+}
+
+#[test]
 fn watch_that_never_starts_reports_node_error() {
     let registry = Registry::new();
     let [first, mut second] = nodes(&registry);

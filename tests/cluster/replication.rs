@@ -233,7 +233,7 @@ async fn proposal_for_another_term_is_rejected() {
             .propose(other, register_entry(7))
             .await
             .unwrap_err();
-        assert!(matches!(rejected, ProposeError::NotLeader { .. }), "{rejected:?}");
+        assert!(matches!(rejected, ProposeError::NotLeader), "{rejected:?}");
     }
     let follower = cluster.follower().await;
     let rejected = cluster
@@ -242,8 +242,7 @@ async fn proposal_for_another_term_is_rejected() {
         .propose(term, register_entry(7))
         .await
         .unwrap_err();
-    let leader = cluster.node(leader).node_id;
-    assert_eq!(rejected, ProposeError::NotLeader { leader: Some(leader) });
+    assert_eq!(rejected, ProposeError::NotLeader);
     let last = cluster.register(0..1).await;
     cluster.assert_equal_states_at(last).await;
     assert_eq!(cluster.node(0).hub.view().state.instance_count(), 1);
@@ -302,12 +301,12 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
     .await;
     let rejected = raft.propose(term, register_entry(99)).await.unwrap_err();
     assert!(
-        matches!(rejected, ProposeError::NoQuorum | ProposeError::NotLeader { .. }),
+        matches!(rejected, ProposeError::NoQuorum | ProposeError::NotLeader),
         "{rejected:?}"
     );
     let rejected = raft.read_index().await.unwrap_err();
     assert!(
-        matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader { .. }),
+        matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader),
         "{rejected:?}"
     );
 
@@ -360,7 +359,7 @@ async fn confirming_follower_completes_the_read_quorum() {
     ] {
         let rejected = raft.read_index_for(by, term, last).await.unwrap_err();
         assert!(
-            matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader { .. }),
+            matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader),
             "{term} by {by}: {rejected:?}"
         );
     }
@@ -395,7 +394,7 @@ async fn voters_of_new_leader_reject_the_old_one() {
     assert!(not_any_more.count() >= 2);
     for by in cluster.running().filter(|node| node.node_id != id) {
         match raft.read_index_for(by.node_id, term, last).await {
-            Err(rejected) => assert!(matches!(rejected, ReadIndexError::NotLeader { .. }), "{rejected:?}"),
+            Err(rejected) => assert!(matches!(rejected, ReadIndexError::NotLeader), "{rejected:?}"),
             // On a busy machine, the former leader may have been elected again.
             Ok(index) => assert!(
                 raft.leadership().borrow().lead.is_some_and(|lead| lead.term > term),
@@ -442,7 +441,7 @@ async fn acknowledged_writes_survive_random_kills() {
         for (number, proposal) in proposals {
             match tokio::time::timeout(Duration::from_millis(100), proposal).await {
                 Ok(Ok(_committed)) => drop(acknowledged.insert(number)),
-                Ok(Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum)) => drop(rejected.insert(number)),
+                Ok(Err(ProposeError::NotLeader | ProposeError::NoQuorum)) => drop(rejected.insert(number)),
                 Ok(Err(ProposeError::Unknown | ProposeError::ShuttingDown)) | Err(_) => {}
             }
         }
@@ -616,8 +615,7 @@ async fn follower_with_lost_records_is_quarantined() {
     let id = cluster.node(follower).node_id;
     eventually("the leader receives the acknowledgement", async || {
         let (leader, _) = cluster.leader().await;
-        let progress = cluster.node(leader).raft.status().progress;
-        let matched = progress.get(&id).and_then(|known| known.matched);
+        let matched = cluster.node(leader).raft.status().matched_indexes.remove(&id);
         (matched >= Some(late)).then_some(())
     })
     .await;

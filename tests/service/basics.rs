@@ -103,10 +103,13 @@ async fn restarted_nodes_have_the_same_state() {
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.nodes[0].registry().await;
     for number in 0..50 {
-        client
-            .register(permanent("web", &format!("i{number}")))
-            .await
-            .expect("the registration succeeds");
+        let mut request = register("web", &format!("i{number}"));
+        let ttl = Some(prost_types::Duration {
+            seconds: 3_600,
+            nanos: 0,
+        });
+        request.hold = Some(Hold::OwnLease(OwnLease { ttl }));
+        client.register(request).await.expect("the registration succeeds");
     }
     for node in &mut cluster.nodes {
         node.kill();
@@ -134,13 +137,13 @@ async fn watch_reports_expiry_and_node_shutdown() {
     let mut short = register("web", "short");
     let ttl = Some(prost_types::Duration { seconds: 1, nanos: 0 });
     short.hold = Some(Hold::OwnLease(OwnLease { ttl }));
+    let sent_at = Instant::now();
     cluster.nodes[2]
         .registry()
         .await
         .register(short)
         .await
         .expect("the registration succeeds");
-    let registered = Instant::now();
     let mut seen = Vec::new();
     while seen.len() < 2 {
         let message = tokio::time::timeout(TIMEOUT, stream.message())
@@ -152,7 +155,7 @@ async fn watch_reports_expiry_and_node_shutdown() {
             seen.extend(message.changes.iter().map(roster::wire::v1::Change::kind));
         }
     }
-    let lived = registered.elapsed();
+    let lived = sent_at.elapsed();
     assert!(lived >= Duration::from_millis(900), "gone after {lived:?}");
     assert_eq!(cluster.nodes[1].terminate().await, Some(0), "{}", cluster.logs());
     let end = loop {

@@ -141,6 +141,7 @@ fn reader_errors_are_returned() {
 }
 
 #[test]
+#[allow(clippy::too_many_lines, reason = "a table of cases")]
 fn contradictory_items_are_rejected() {
     let state_at = |revision: u64, next: u64| {
         replace(0, |_| {

@@ -338,6 +338,7 @@ fn update_ignores_unset_fields() {
 }
 
 #[test]
+#[allow(clippy::too_many_lines, reason = "a table of cases")]
 fn invalid_selectors_are_rejected() {
     use v1::selector::Scope;
     type Change = fn(&mut v1::Selector);

@@ -304,7 +304,7 @@ impl Cluster {
             let (at, term) = self.leader().await;
             match self.node(at).raft.propose(term, entry.clone()).await {
                 Ok(committed) => Some(committed),
-                Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum) => None,
+                Err(ProposeError::NotLeader | ProposeError::NoQuorum) => None,
                 Err(error) => panic!("{error}"),
             }
         })
@@ -330,9 +330,7 @@ impl Cluster {
         for (number, proposal) in proposals {
             let committed = match proposal.await {
                 Ok(committed) => committed,
-                Err(ProposeError::NotLeader { .. } | ProposeError::NoQuorum) => {
-                    self.commit(register_entry(number)).await
-                }
+                Err(ProposeError::NotLeader | ProposeError::NoQuorum) => self.commit(register_entry(number)).await,
                 Err(error) => panic!("{number}: {error}"),
             };
             assert!(committed.applied.replies[0].result.is_ok());

@@ -95,7 +95,7 @@ impl World {
     /// Applies one entry without publishing it. The hub receives it later, with a snapshot.
     pub(crate) fn apply_unpublished(&mut self, elapsed_ms: u64, commands: Vec<Command>) -> Applied {
         self.clock.0 += elapsed_ms * 1_000_000;
-        self.applied = self.applied.next();
+        self.applied.0 += 1;
         let applied = self.registry.apply(&Entry {
             stamp: self.clock,
             wall_ms: 0,

@@ -112,10 +112,10 @@ mod tests {
         Record::new(log_id(1, index), EntryPayload::Blank)
     }
 
-    fn tail(range: std::ops::Range<u64>) -> EntryCache {
-        let mut tail = EntryCache::default();
-        range.for_each(|index| tail.push(record(index), 10));
-        tail
+    fn entry_cache(range: std::ops::Range<u64>) -> EntryCache {
+        let mut entry_cache = EntryCache::default();
+        range.for_each(|index| entry_cache.push(record(index), 10));
+        entry_cache
     }
 
     fn indexes(records: Option<Vec<Record>>) -> Option<Vec<u64>> {
@@ -124,42 +124,46 @@ mod tests {
 
     #[test]
     fn reads_are_limited_to_cached_range_and_size() {
-        let tail = tail(5..10);
-        assert_eq!(indexes(tail.read(5, 20, 1_000)), Some(vec![5, 6, 7, 8, 9]));
-        assert_eq!(indexes(tail.read(7, 9, 1_000)), Some(vec![7, 8]));
-        assert_eq!(indexes(tail.read(6, 20, 25)), Some(vec![6, 7]));
+        let entry_cache = entry_cache(5..10);
+        assert_eq!(indexes(entry_cache.read(5, 20, 1_000)), Some(vec![5, 6, 7, 8, 9]));
+        assert_eq!(indexes(entry_cache.read(7, 9, 1_000)), Some(vec![7, 8]));
+        assert_eq!(indexes(entry_cache.read(6, 20, 25)), Some(vec![6, 7]));
         assert_eq!(
-            indexes(tail.read(6, 20, 0)),
+            indexes(entry_cache.read(6, 20, 0)),
             Some(vec![6]),
             "a read returns at least one entry"
         );
-        assert_eq!(indexes(tail.read(4, 20, 1_000)), None, "older entries aren't cached");
-        assert_eq!(indexes(tail.read(10, 20, 1_000)), None);
-        assert_eq!(indexes(tail.read(6, 6, 1_000)), None);
+        assert_eq!(
+            indexes(entry_cache.read(4, 20, 1_000)),
+            None,
+            "older entries aren't cached"
+        );
+        assert_eq!(indexes(entry_cache.read(10, 20, 1_000)), None);
+        assert_eq!(indexes(entry_cache.read(6, 6, 1_000)), None);
     }
 
     #[test]
     fn truncate_and_purge_keep_tail_gapless() {
-        let mut tail = tail(5..10);
-        tail.truncate_from(8);
-        tail.purge_through(5);
-        assert_eq!(indexes(tail.read(6, 20, 1_000)), Some(vec![6, 7]));
-        tail.push(record(8), 10);
-        assert_eq!(indexes(tail.read(6, 20, 1_000)), Some(vec![6, 7, 8]));
-        tail.push(record(20), 10);
+        let mut entry_cache = entry_cache(5..10);
+        entry_cache.truncate_from(8);
+        entry_cache.purge_through(5);
+        assert_eq!(indexes(entry_cache.read(6, 20, 1_000)), Some(vec![6, 7]));
+        entry_cache.push(record(8), 10);
+        assert_eq!(indexes(entry_cache.read(6, 20, 1_000)), Some(vec![6, 7, 8]));
+        entry_cache.push(record(20), 10);
         assert_eq!(
-            indexes(tail.read(20, 30, 1_000)),
+            indexes(entry_cache.read(20, 30, 1_000)),
             Some(vec![20]),
             "a gap clears the cache"
         );
-        assert_eq!(indexes(tail.read(8, 30, 1_000)), None);
+        assert_eq!(indexes(entry_cache.read(8, 30, 1_000)), None);
     }
 
     #[test]
     fn records_and_bytes_are_bounded() {
-        let mut tail = tail(0..RECORDS_MAX as u64 + 5);
-        assert_eq!(tail.records.len(), RECORDS_MAX);
-        tail.push(record(RECORDS_MAX as u64 + 5), BYTES_MAX + 1);
-        assert_eq!(tail.records.len(), 1, "an oversized entry evicts all others");
+        let mut entry_cache = entry_cache(0..RECORDS_MAX as u64 + 5);
+        assert_eq!(entry_cache.records.len(), RECORDS_MAX);
+        entry_cache.push(record(RECORDS_MAX as u64 + 5), BYTES_MAX + 1);
+        assert_eq!(entry_cache.records.len(), 1, "an oversized entry evicts all others");
     }
 }
