@@ -66,6 +66,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".roster.internal.v1.RequestItem.request_id")
         .bytes(".roster.internal.v1.Registered.instance")
         .bytes(".roster.internal.v1.Updated.instance")
+        // Otherwise, every snapshot item would be as large as a record, and slow to move.
+        .boxed(".roster.internal.v1.InstanceItem.instance")
+        .boxed(".roster.internal.v1.UpdatedItem.instance")
         .btree_map(".roster")
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         .extern_path(".roster.v1", "crate::wire::v1")

@@ -155,7 +155,8 @@ fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
 fn decode(body: impl Read, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, DecodeError>>>) {
     let mut items = ItemReader::new(body);
     loop {
-        let batch: Vec<_> = items.by_ref().take(BATCH_ITEMS).collect();
+        let mut batch = Vec::with_capacity(BATCH_ITEMS);
+        batch.extend(items.by_ref().take(BATCH_ITEMS));
         if batch.is_empty() || batches.send(batch).is_err() {
             return;
         }

@@ -71,10 +71,14 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
     pub(super) fn insert(&mut self, id: LeaseId, value: T) {
         let previous = match Self::page_number(id) {
             Some(page_number) => {
-                let page = self
-                    .pages
-                    .entry(page_number)
-                    .or_insert_with(|| Arc::new([const { None }; SLOTS]));
+                // `entry` alone would search the tree twice.
+                let page = match self.pages.get_mut(&page_number) {
+                    Some(page) => page,
+                    None => self
+                        .pages
+                        .entry(page_number)
+                        .or_insert(Arc::new([const { None }; SLOTS])),
+                };
                 Arc::make_mut(page)[Self::slot(id)].replace(value)
             }
             None => self.caller_chosen.insert(id, value),

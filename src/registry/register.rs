@@ -160,14 +160,7 @@ impl State {
     fn intern_keys(&self, sorted: &[(&InstanceSpec, usize)]) -> Vec<InstanceKey> {
         let mut keys: Vec<InstanceKey> = Vec::with_capacity(sorted.len());
         for (spec, _) in sorted {
-            let (namespace, service) = (&spec.key.namespace, &spec.key.service);
-            let same_service = keys
-                .last()
-                .filter(|last| last.service == *service && last.namespace == *namespace);
-            keys.push(match same_service {
-                Some(last) => InstanceKey::new(last.namespace.clone(), last.service.clone(), spec.key.id.clone()),
-                None => self.summaries.intern(&spec.key),
-            });
+            keys.push(self.summaries.intern_after(&spec.key, keys.last()));
         }
         keys
     }

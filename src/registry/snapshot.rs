@@ -8,7 +8,7 @@
 //! Snapshots come from disk and from other nodes, so restoring rejects any sequence that a state machine couldn't have
 //! written.
 
-use std::{collections::HashSet, iter, sync::Arc};
+use std::{iter, sync::Arc};
 
 use super::{
     FirstOutcome, Format, RememberedRequest, Settings, State,
@@ -17,7 +17,7 @@ use super::{
     leases::LeaseKeys,
     leases::Leases,
 };
-use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, RequestId, Revision, Ttl};
+use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, Ttl};
 
 /// A snapshot whose items contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -150,7 +150,7 @@ struct StateBuilder {
     leases: Vec<PendingLease>,
     last_instance: Option<InstanceKey>,
     last_fence: Option<InstanceKey>,
-    request_ids: HashSet<RequestId>,
+    request_ids: Vec<u128>,
 }
 
 fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), InvalidSnapshot> {
@@ -188,7 +188,7 @@ impl StateBuilder {
             leases: Vec::new(),
             last_instance: None,
             last_fence: None,
-            request_ids: HashSet::new(),
+            request_ids: Vec::new(),
         })
     }
 
@@ -252,10 +252,9 @@ impl StateBuilder {
                 self.state.revision
             )
         })?;
-        let key = self.state.summaries.intern(key);
+        let key = self.state.summaries.intern_after(key, self.last_instance.as_ref());
         if let Some((lease_id, ttl)) = instance.lease {
-            let position = self.lease_ids.binary_search(&lease_id);
-            let Some(lease) = position.ok().map(|index| &mut self.leases[index]) else {
+            let Some(lease) = self.find_lease(lease_id) else {
                 return Err(InvalidSnapshot(format!(
                     "instance {key} refers to lease {lease_id}, which doesn't exist"
                 )));
@@ -280,6 +279,14 @@ impl StateBuilder {
         }
         self.state.put(&instance);
         Ok(())
+    }
+
+    fn find_lease(&mut self, id: LeaseId) -> Option<&mut PendingLease> {
+        // Ids are assigned in sequence, so try the position that the lease has if none before it was removed.
+        let guess = usize::try_from(id.0.checked_sub(self.lease_ids.first()?.0)?).ok();
+        let guess = guess.filter(|index| self.lease_ids.get(*index) == Some(&id));
+        let index = guess.or_else(|| self.lease_ids.binary_search(&id).ok())?;
+        self.leases.get_mut(index)
     }
 
     fn add_fence(
@@ -312,9 +319,7 @@ impl StateBuilder {
         ensure(in_order && request.applied_at <= self.state.clock, || {
             format!("request {:?} is out of order", request.id)
         })?;
-        ensure(self.request_ids.insert(request.id), || {
-            format!("duplicate request {:?}", request.id)
-        })?;
+        self.request_ids.push(u128::from_ne_bytes(request.id.0));
         // The registry usually still has the same record, so share its allocation.
         if let FirstOutcome::Updated {
             instance: Some(instance),
@@ -335,6 +340,10 @@ impl StateBuilder {
             let keys = lease.keys.ok_or_else(empty)?;
             self.state.leases.insert(lease_id, keys, lease.ttl, lease.deadline);
         }
+        self.request_ids.sort_unstable();
+        ensure(self.request_ids.is_sorted_by(|a, b| a < b), || {
+            "duplicate request id".into()
+        })?;
         Ok(self.state)
     }
 }

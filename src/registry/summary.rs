@@ -144,11 +144,22 @@ impl InstanceCounts {
         if before.is_some() == after.is_some() {
             return;
         }
-        let count = self.namespaces.entry(key.namespace.clone()).or_default();
+        let count = match self.namespaces.get_mut(&key.namespace) {
+            Some(count) => count,
+            None => self.namespaces.entry(key.namespace.clone()).or_default(),
+        };
         count.instances = count.instances + u32::from(after.is_some()) - u32::from(before.is_some());
         count.services = count.services + u32::from(is_new) - u32::from(is_empty);
         if count.instances == 0 {
             self.namespaces.remove(&key.namespace);
+        }
+    }
+
+    /// Like [`Self::intern`], but needs no lookup if `previous`, an interned key, belongs to the same service.
+    pub(super) fn intern_after(&self, key: &InstanceKey, previous: Option<&InstanceKey>) -> InstanceKey {
+        match previous.filter(|previous| previous.service == key.service && previous.namespace == key.namespace) {
+            Some(previous) => InstanceKey::new(previous.namespace.clone(), previous.service.clone(), key.id.clone()),
+            None => self.intern(key),
         }
     }
 

@@ -46,7 +46,7 @@ pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::Re
         FirstOutcome::Updated { instance, changed } => Proto::Updated(internal::UpdatedItem {
             revision: revision.0,
             changed: *changed,
-            instance: instance.as_deref().map(instance_to_proto),
+            instance: instance.as_deref().map(instance_to_proto).map(Box::new),
         }),
         FirstOutcome::Other(result) => Proto::Reply(reply_to_proto(
             LogIndex(0),
@@ -80,7 +80,10 @@ pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<Rem
             changed,
             instance,
         }) => {
-            let instance = instance.map(instance_from_proto).transpose()?.map(Arc::new);
+            let instance = instance
+                .map(|message| instance_from_proto(*message))
+                .transpose()?
+                .map(Arc::new);
             (Revision(revision), FirstOutcome::Updated { instance, changed })
         }
         Proto::Reply(reply) => {

@@ -80,7 +80,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             deadline_ns: deadline.0,
         }),
         SnapshotItem::Instance(instance) => Item::Instance(internal::InstanceItem {
-            instance: Some(instance_to_proto(instance)),
+            instance: Some(Box::new(instance_to_proto(instance))),
         }),
         SnapshotItem::Fence {
             key,
@@ -140,7 +140,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
         },
         Some(Item::Instance(internal::InstanceItem { instance })) => {
             let instance = instance.ok_or_else(|| missing_field("instance.instance"))?;
-            SnapshotItem::Instance(Arc::new(instance_from_proto(instance)?))
+            SnapshotItem::Instance(Arc::new(instance_from_proto(*instance)?))
         }
         Some(Item::Fence(internal::FenceItem {
             key,
