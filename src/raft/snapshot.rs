@@ -8,8 +8,10 @@
 //! `storage` adds a checksum.
 
 use std::{
+    collections::VecDeque,
     fmt,
-    io::{self, BufReader, Read, Write as _},
+    io::{self, Read, Write as _},
+    iter,
     sync::{Arc, mpsc},
     thread,
     time::{Duration, Instant},
@@ -47,7 +49,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The number of decoded items per batch when a snapshot is read.
 const BATCH_ITEMS: usize = 256;
 /// The maximum number of decoded batches that wait to be added to the state.
-const BATCH_QUEUE_CAPACITY: usize = 4;
+const BATCH_QUEUE_CAPACITY: usize = 16;
+/// The number of threads that decode a snapshot. Decoding takes about twice as long as building the state.
+const DECODERS: usize = 2;
 
 /// A complete snapshot that is being sent or installed.
 pub(crate) enum SnapshotData {
@@ -129,15 +133,27 @@ pub(super) fn read(file: &SnapshotFile, fatal: &Fatal) -> Result<(SnapshotMeta, 
 }
 
 fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
-    let mut body = BufReader::new(file.read());
-    let meta = read_meta_from(&mut body)?;
-    // Decoding the items takes about as long as building the state from them, so each has its own thread.
+    let mut bodies = [(); DECODERS].map(|()| file.read());
+    let mut meta = SnapshotMeta::default();
+    for body in &mut bodies {
+        meta = read_meta_from(body)?;
+    }
     let mut format = None;
     let state = thread::scope(|scope| {
-        let (sender, receiver) = mpsc::sync_channel(BATCH_QUEUE_CAPACITY);
-        let builder = thread::Builder::new().name("snapshot-decode".into());
-        builder.spawn_scoped(scope, move || decode(body, &sender))?;
-        let items = receiver.into_iter().flatten().inspect(|item| {
+        let mut decoders = VecDeque::new();
+        for (index, body) in bodies.into_iter().enumerate() {
+            let (sender, receiver) = mpsc::sync_channel(BATCH_QUEUE_CAPACITY);
+            let builder = thread::Builder::new().name("snapshot-decode".into());
+            builder.spawn_scoped(scope, move || decode(body, index, &sender))?;
+            decoders.push_back(receiver);
+        }
+        // Drain every decoder, because each verifies the checksum of what it has read only at the end.
+        let batches = iter::from_fn(move || {
+            let decoder = decoders.pop_front()?;
+            let batch = decoder.recv().inspect(|_| decoders.push_back(decoder));
+            Some(batch.unwrap_or_default())
+        });
+        let items = batches.flatten().inspect(|item| {
             if let Ok(SnapshotItem::Format(item_format)) = item {
                 format = Some(item_format.clone());
             }
@@ -151,13 +167,18 @@ fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     }
 }
 
-/// Decodes items until there are no more, or until the receiver is dropped.
-fn decode(body: impl Read, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, DecodeError>>>) {
+/// Decodes the batch number `first`, and every [`DECODERS`]th batch after it. Stops at the end of the body, after an
+/// error, or when the receiver is dropped.
+fn decode(body: impl Read, first: usize, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, DecodeError>>>) {
     let mut items = ItemReader::new(body);
-    loop {
+    for batches_to_skip in iter::once(first).chain(iter::repeat(DECODERS - 1)) {
         let mut batch = Vec::with_capacity(BATCH_ITEMS);
-        batch.extend(items.by_ref().take(BATCH_ITEMS));
-        if batch.is_empty() || batches.send(batch).is_err() {
+        match items.skip_items(batches_to_skip * BATCH_ITEMS) {
+            Ok(()) => batch.extend(items.by_ref().take(BATCH_ITEMS)),
+            Err(error) => batch.push(Err(error)),
+        }
+        let is_last = batch.last().is_none_or(Result::is_err);
+        if batches.send(batch).is_err() || is_last {
             return;
         }
     }
@@ -165,7 +186,7 @@ fn decode(body: impl Read, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, D
 
 /// Reads only the metadata, without verifying the checksum.
 pub(super) fn read_meta(file: &SnapshotFile) -> Result<SnapshotMeta, CodecError> {
-    read_meta_from(&mut BufReader::new(file.read()))
+    read_meta_from(&mut file.read())
 }
 
 fn read_meta_from(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {

@@ -63,6 +63,8 @@ async fn metrics_page(State((node, log)): HttpState) -> Result<impl IntoResponse
 /// Updates the health service from the node's state until the node stops.
 pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<bool>) {
     let stop = node.stopping();
+    // A restarted node is usually ready after one round trip, so don't wait a whole interval to report that.
+    node.refresh_age(Instant::now() + HEALTH_UPDATE_INTERVAL).await;
     while !stop.is_cancelled() {
         let is_ready = node.age().is_some_and(|age| age <= READY_MAX_AGE);
         if is_ready != *ready_tx.borrow() {

@@ -326,7 +326,7 @@ impl ReceivedSnapshot {
     /// file, waits for space, because Raft can't undo the installation of a snapshot.
     ///
     /// # Errors
-    /// See [`ReceivedSnapshot::verified`] and [`SnapshotWriter::commit`].
+    /// See [`ReceivedSnapshot::verify_and_sync`] and [`SnapshotWriter::commit`].
     pub fn commit(mut self) -> Result<SnapshotFile, StorageError> {
         let partial = self.verify_and_sync()?;
         let mut is_retry = false;

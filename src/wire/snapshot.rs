@@ -196,7 +196,19 @@ impl<R: Read> ItemReader<R> {
         }
     }
 
+    /// Skips up to `count` items without decoding them.
+    pub fn skip_items(&mut self, count: usize) -> Result<(), DecodeError> {
+        (0..count).try_for_each(|_| self.read_bytes().map(drop))
+    }
+
     fn read_item(&mut self) -> Result<Option<SnapshotItem>, DecodeError> {
+        self.read_bytes()?
+            .map(|bytes| item_from_proto(decode_known(bytes)?))
+            .transpose()
+    }
+
+    /// Reads the next encoded item. Returns `None` at the end of the body.
+    fn read_bytes(&mut self) -> Result<Option<&[u8]>, DecodeError> {
         let Some(length) = self.read_length()? else {
             return Ok(None);
         };
@@ -209,7 +221,7 @@ impl<R: Read> ItemReader<R> {
         };
         self.buffer.resize(length, 0);
         self.body.read_exact(&mut self.buffer)?;
-        item_from_proto(decode_known(self.buffer.as_slice())?).map(Some)
+        Ok(Some(&self.buffer))
     }
 
     /// Reads the next length prefix. Returns `None` at the end of the body.
