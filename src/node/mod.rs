@@ -160,7 +160,7 @@ impl Node {
         let (pins, started_at) = (Arc::new(Pins::default()), clock.now());
         tasks.spawn(stop.clone().run_until_cancelled_owned({
             let (pins, hub) = (pins.clone(), hub.clone());
-            async move { pins.evict_periodically(|| hub.view().state.revision()).await }
+            async move { pins.evict_periodically(|| hub.view().state.replaced_bytes()).await }
         }));
         Self(Arc::new(Inner {
             cluster_id,

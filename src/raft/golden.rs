@@ -116,10 +116,10 @@ impl Recording {
     /// Returns the log's encoded entries.
     fn records(&self) -> Vec<Bytes> {
         let (mut rest, mut records) = (self.log.as_slice(), Vec::new());
-        while let Some((length, entry_cache)) = rest.split_first_chunk() {
-            let (record, entry_cache) = entry_cache.split_at(u32::from_le_bytes(*length) as usize);
+        while let Some((length, tail)) = rest.split_first_chunk() {
+            let (record, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
             records.push(Bytes::copy_from_slice(record));
-            rest = entry_cache;
+            rest = tail;
         }
         records
     }

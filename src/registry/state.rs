@@ -7,6 +7,9 @@ use imbl::OrdMap;
 use super::{Format, Settings, fences::Fences, leases::Leases, requests::Requests, summary::InstanceCounts};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
+/// The estimated memory that each change replaces, apart from the strings of the old record: structs and tree nodes.
+const CHANGE_OVERHEAD_BYTES: u64 = 1_024;
+
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
 #[derive(Clone, Debug, Default)]
 pub struct State {
@@ -19,6 +22,8 @@ pub struct State {
     pub(super) fences: Fences,
     pub(super) requests: Requests,
     pub(super) summaries: InstanceCounts,
+    /// See [`State::replaced_bytes`]. The count is local to a node and not part of snapshots.
+    pub(super) replaced_bytes: u64,
 }
 
 impl State {
@@ -69,6 +74,7 @@ impl State {
     pub(super) fn put(&mut self, instance: &Arc<Instance>) -> Option<Arc<Instance>> {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
+        self.count_replaced(before.as_deref());
         before
     }
 
@@ -76,6 +82,30 @@ impl State {
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
+        self.count_replaced(Some(&before));
         Some(before)
+    }
+
+    fn count_replaced(&mut self, record: Option<&Instance>) {
+        // A record may also have its encoded form.
+        let record_bytes = record.map_or(0, |record| 2 * record.spec.encoded_bytes() as u64);
+        self.replaced_bytes += CHANGE_OVERHEAD_BYTES + record_bytes;
+    }
+
+    /// Returns a running estimate of the memory that changes have replaced. The difference between two states is the
+    /// cost of keeping the older one.
+    #[must_use]
+    pub fn replaced_bytes(&self) -> u64 {
+        self.replaced_bytes
+    }
+
+    /// Drops the fences and remembered requests, which lists don't read.
+    #[must_use]
+    pub fn for_listing(self) -> Self {
+        Self {
+            fences: Fences::default(),
+            requests: Requests::default(),
+            ..self
+        }
     }
 }
