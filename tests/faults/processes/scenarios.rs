@@ -42,6 +42,8 @@ pub(crate) struct Scenario {
     pub(crate) late_member: bool,
     /// Whether followers must install snapshots. The harness then pauses nodes to copy their logs before a purge.
     pub(crate) installs_snapshots: bool,
+    /// Whether the clients keep running during the faults. Otherwise, a watch resumes only by chance.
+    has_traffic: bool,
     /// Additional options of the nodes.
     pub(crate) flags: &'static [&'static str],
     pub(crate) script: Script,
@@ -57,6 +59,7 @@ impl Scenario {
             nodes: None,
             late_member: false,
             installs_snapshots: false,
+            has_traffic: true,
             flags: &[],
             script: Script::Steps(steps),
             declared: (&[], 0),
@@ -65,6 +68,13 @@ impl Scenario {
 
     const fn with_five_nodes(self) -> Self {
         Self { nodes: Some(5), ..self }
+    }
+
+    const fn without_traffic(self) -> Self {
+        Self {
+            has_traffic: false,
+            ..self
+        }
     }
 
     const fn with_late_member(self) -> Self {
@@ -93,6 +103,7 @@ impl Scenario {
             nodes: None,
             late_member: false,
             installs_snapshots: false,
+            has_traffic: true,
             flags: &[],
             script: Script::CustomScript(script),
             declared,
@@ -181,7 +192,7 @@ impl Scenario {
                 takes_nodes && matches!(fault.targets(), Targets::Quorum | Targets::All)
             }),
             snapshot_installed: self.installs_snapshots,
-            resume: true,
+            resume: self.has_traffic,
             ..RequiredCoverage::default()
         }
     }
@@ -406,7 +417,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     ]),
     Scenario::custom("kill-all-quiet", "kill -9 all nodes while there are no writes: no revision may go back", (&[("kill", custom_scenarios::KILLS)], 20), |test| {
         Box::pin(custom_scenarios::killed_while_quiet(test))
-    }),
+    }).without_traffic(),
     Scenario::custom("late-member", "form a cluster while a member is unreachable: it must be able to vote later", (&[("late_member", 1), ("kill", 1)], 10), |test| {
         Box::pin(custom_scenarios::late_member(test))
     }).with_late_member(),
