@@ -34,7 +34,7 @@ const NO_DEADLINE: u64 = u64::MAX;
 #[derive(Debug)]
 pub(super) struct ApplyProgress {
     /// The latest term whose first entry has been applied, and the lease time at that entry.
-    term_start: watch::Sender<Option<(Term, LeaseTime)>>,
+    pub(super) term_start: watch::Sender<Option<(Term, LeaseTime)>>,
     next_deadline: AtomicU64,
     growth: Mutex<LogGrowth>,
     snapshot_due: Notify,
@@ -46,22 +46,19 @@ pub(super) struct ApplyProgress {
 struct LogGrowth {
     /// The number of bytes of log after which a snapshot is needed, unless the last snapshot is larger.
     threshold_bytes: u64,
-    log_bytes: u64,
-    renewals: u64,
-    instances: usize,
-    remembered_bytes: u64,
+    current: Counters,
     /// The counters of the snapshot in progress, if any.
-    in_progress: Option<SnapshotCounters>,
+    in_progress: Option<Counters>,
     last_snapshot_bytes: u64,
-    last_snapshot: SnapshotCounters,
+    last_snapshot: Counters,
     low_space: bool,
     /// The earliest time of the next snapshot, if the last one ran out of disk space.
     not_before: Option<Instant>,
 }
 
-/// The counters of [`LogGrowth`] at the start of a snapshot.
+/// The log growth since the previous snapshot and the size of the state, at one point in time.
 #[derive(Clone, Copy, Debug, Default)]
-struct SnapshotCounters {
+struct Counters {
     log_bytes: u64,
     renewals: u64,
     instances: usize,
@@ -73,31 +70,22 @@ impl LogGrowth {
         if self.in_progress.is_some() {
             return false;
         }
-        let default_threshold = self.threshold_bytes.max(self.last_snapshot_bytes);
-        let (threshold, reclaimable_bytes) = if self.low_space {
-            let low_space_threshold = RECLAIM_MIN_BYTES.max(self.last_snapshot_bytes / RECLAIM_MIN_DIVISOR);
-            (
-                default_threshold.min(low_space_threshold),
-                self.log_bytes + self.removed_bytes(),
-            )
-        } else {
-            (default_threshold, self.log_bytes)
-        };
-        reclaimable_bytes > threshold || self.renewals >= SNAPSHOT_AFTER_RENEWALS
+        let mut threshold = self.threshold_bytes.max(self.last_snapshot_bytes);
+        let mut reclaimable_bytes = self.current.log_bytes;
+        if self.low_space {
+            threshold = threshold.min(RECLAIM_MIN_BYTES.max(self.last_snapshot_bytes / RECLAIM_MIN_DIVISOR));
+            reclaimable_bytes += self.removed_bytes();
+        }
+        reclaimable_bytes > threshold || self.current.renewals >= SNAPSHOT_AFTER_RENEWALS
     }
 
     /// Estimates how many bytes of the last snapshot are obsolete: removed instances and expired request ids.
     fn removed_bytes(&self) -> u64 {
-        let before = self.last_snapshot.instances as u64;
-        let removed = before.saturating_sub(self.instances as u64);
-        let instance_bytes = u128::from(self.last_snapshot_bytes) * u128::from(removed) / u128::from(before.max(1));
-        let request_bytes = self
-            .last_snapshot
-            .remembered_bytes
-            .saturating_sub(self.remembered_bytes);
-        u64::try_from(instance_bytes)
-            .unwrap_or(u64::MAX)
-            .saturating_add(request_bytes)
+        let (before, now) = (self.last_snapshot, self.current);
+        let removed = before.instances.saturating_sub(now.instances) as u128;
+        let instance_bytes = u128::from(self.last_snapshot_bytes) * removed / before.instances.max(1) as u128;
+        let request_bytes = before.remembered_bytes.saturating_sub(now.remembered_bytes);
+        request_bytes.saturating_add(u64::try_from(instance_bytes).unwrap_or(u64::MAX))
     }
 }
 
@@ -108,8 +96,6 @@ struct AppliedIndex {
 }
 
 impl ApplyProgress {
-    /// A snapshot is needed after `snapshot_after_bytes` of log, or after
-    /// the size of the last snapshot if that is larger.
     pub(super) fn new(snapshot_after_bytes: u64) -> Self {
         let growth = LogGrowth {
             threshold_bytes: snapshot_after_bytes,
@@ -122,15 +108,6 @@ impl ApplyProgress {
             snapshot_due: Notify::new(),
             applied_index: Mutex::default(),
         }
-    }
-
-    /// Records that the first entry of a term was applied at lease time `clock`.
-    pub(super) fn record_term_start(&self, term: Term, clock: LeaseTime) {
-        self.term_start.send_replace(Some((term, clock)));
-    }
-
-    pub(super) fn term_start(&self) -> watch::Receiver<Option<(Term, LeaseTime)>> {
-        self.term_start.subscribe()
     }
 
     /// Sets the applied index, and sends the state to the callers that wait for exactly this index.
@@ -154,38 +131,41 @@ impl ApplyProgress {
         }
     }
 
-    /// Returns the state at exactly `index`, or a receiver for it if the index hasn't been applied yet. Returns
-    /// `Ready(None)` if a later index has been applied, or if too many callers are waiting.
-    pub(super) fn state_at(&self, index: LogIndex, current: impl FnOnce() -> (LogIndex, State)) -> StateAt {
+    /// Returns a receiver for the state at exactly `index`. Returns `None` if a later index has been applied, or if too
+    /// many callers are waiting.
+    pub(super) fn state_at(
+        &self,
+        index: LogIndex,
+        current: impl FnOnce() -> (LogIndex, State),
+    ) -> Option<oneshot::Receiver<State>> {
+        let (sender, receiver) = oneshot::channel();
         let mut guard = self.applied_index.lock();
         if guard.applied.is_some_and(|applied| applied >= index.0) {
             drop(guard);
             // The published state is never ahead of the applied one. It may be behind by the current batch.
             let (applied, state) = current();
-            return StateAt::Ready((applied == index).then(|| Box::new(state)));
+            let _ = sender.send(state);
+            return (applied == index).then_some(receiver);
         }
         for waiters in guard.waiters.values_mut() {
             waiters.retain(|waiter| !waiter.is_closed());
         }
         guard.waiters.retain(|_, waiters| !waiters.is_empty());
         if guard.waiters.values().map(Vec::len).sum::<usize>() >= STATE_WAITERS_MAX {
-            return StateAt::Ready(None);
+            return None;
         }
-        let (sender, receiver) = oneshot::channel();
         guard.waiters.entry(index.0).or_default().push(sender);
-        StateAt::Pending(receiver)
+        Some(receiver)
     }
 
     /// Records the next lease deadline and the size of the request deduplication table.
     pub(super) fn observe(&self, registry: &mut Registry) {
         let mut growth = self.growth.lock();
-        growth.remembered_bytes = registry.state().remembered_bytes();
-        let remembered_bytes = growth.remembered_bytes.max(growth.last_snapshot.remembered_bytes);
+        let state = registry.state();
+        growth.current.remembered_bytes = state.remembered_bytes();
+        let worth_reclaiming = state.remembered_bytes().max(growth.last_snapshot.remembered_bytes) > RECLAIM_MIN_BYTES;
         // Request ids expire in lease time, which on an idle cluster only advances while there is a deadline.
-        let requests_expire_at = registry
-            .state()
-            .remembered_until()
-            .filter(|_| remembered_bytes > RECLAIM_MIN_BYTES);
+        let requests_expire_at = state.remembered_until().filter(|_| worth_reclaiming);
         let deadline = registry.next_deadline().or(requests_expire_at);
         self.next_deadline
             .store(deadline.map_or(NO_DEADLINE, |deadline| deadline.0), Ordering::Relaxed);
@@ -200,22 +180,18 @@ impl ApplyProgress {
     /// Records that an entry was applied, with its size in the log, its renewals, and the number of instances after it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
-        growth.log_bytes += log_bytes as u64;
-        growth.renewals += renewals as u64;
-        growth.instances = instances;
+        growth.current.log_bytes += log_bytes as u64;
+        growth.current.renewals += renewals as u64;
+        growth.current.instances = instances;
         self.notify_if_due(&growth);
     }
 
     /// Records that a snapshot with this number of instances was started. Resets the growth counters.
     pub(super) fn snapshot_started(&self, instances: usize) {
         let mut growth = self.growth.lock();
-        growth.instances = instances;
-        growth.in_progress = Some(SnapshotCounters {
-            log_bytes: std::mem::take(&mut growth.log_bytes),
-            renewals: std::mem::take(&mut growth.renewals),
-            instances,
-            remembered_bytes: growth.remembered_bytes,
-        });
+        growth.current.instances = instances;
+        growth.in_progress = Some(growth.current);
+        (growth.current.log_bytes, growth.current.renewals) = (0, 0);
     }
 
     /// Records that a snapshot of this size was completed.
@@ -232,8 +208,8 @@ impl ApplyProgress {
     pub(super) fn snapshot_aborted(&self) {
         let mut growth = self.growth.lock();
         let counters = growth.in_progress.take().unwrap_or_default();
-        growth.log_bytes += counters.log_bytes;
-        growth.renewals += counters.renewals;
+        growth.current.log_bytes += counters.log_bytes;
+        growth.current.renewals += counters.renewals;
         growth.not_before = Some(Instant::now() + SNAPSHOT_NO_SPACE_BACKOFF);
         self.notify_if_due(&growth);
     }
@@ -243,7 +219,7 @@ impl ApplyProgress {
     pub(super) fn next_snapshot_bytes(&self) -> u64 {
         let growth = self.growth.lock();
         let in_progress = growth.in_progress.map_or(0, |counters| counters.log_bytes);
-        growth.last_snapshot_bytes + growth.log_bytes + in_progress
+        growth.last_snapshot_bytes + growth.current.log_bytes + in_progress
     }
 
     /// Sets whether disk space is low, which lowers the snapshot threshold.
@@ -271,12 +247,6 @@ impl ApplyProgress {
     }
 }
 
-/// The state at an index, or a receiver for it.
-pub(super) enum StateAt {
-    Ready(Option<Box<State>>),
-    Pending(oneshot::Receiver<State>),
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
@@ -288,10 +258,7 @@ mod tests {
     };
 
     fn register_waiter(progress: &ApplyProgress, index: u64) -> Option<oneshot::Receiver<State>> {
-        match progress.state_at(LogIndex(index), || (LogIndex(0), State::default())) {
-            StateAt::Pending(state) => Some(state),
-            StateAt::Ready(_) => None,
-        }
+        progress.state_at(LogIndex(index), || (LogIndex(0), State::default()))
     }
 
     #[test]
@@ -420,7 +387,7 @@ mod tests {
             "a later index has been applied"
         );
         let current = progress.state_at(LogIndex(8), || (LogIndex(8), State::default()));
-        assert!(matches!(current, StateAt::Ready(Some(_))));
+        assert!(current.unwrap().try_recv().is_ok());
     }
 
     #[test]

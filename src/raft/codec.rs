@@ -15,12 +15,12 @@ use openraft::{
 use prost::Message;
 
 use super::types::{
-    LogEntry, LogId, Membership, NodeAddress, Payload, Record, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id,
+    LogEntry, LogId, Membership, NodeAddress, SharedEntry, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id,
 };
 use crate::{
     model::{Member, NodeId, NodeName},
     registry::{Command, Format},
-    wire::{DecodeError, FORMAT, decode_known, internal, log},
+    wire::{DecodeError, FORMAT, decode_known, internal, log, member::member_to_node_info},
 };
 
 /// The largest accepted log index or term. No real cluster reaches it, and it keeps arithmetic from overflowing.
@@ -28,6 +28,9 @@ const INDEX_OR_TERM_MAX: u64 = 1 << 60;
 
 /// The maximum length of an error message that is sent to another node.
 const MESSAGE_MAX_CHARS: usize = 1_024;
+
+/// A follower's response to an append: the last matching log id, or the reason for the rejection.
+pub(super) type AppendResult = StreamAppendResult<TypeConfig>;
 
 /// An error in data from another node or from the disk.
 #[derive(Debug, thiserror::Error)]
@@ -105,10 +108,11 @@ pub(super) fn log_id_to_proto(id: &LogId) -> internal::LogId {
 }
 
 pub(super) fn log_id_from_proto(id: &internal::LogId) -> Result<LogId, CodecError> {
-    Ok(log_id(
-        check_range("term", id.term)?,
-        check_range("log index", id.index)?,
-    ))
+    checked_log_id(id.term, id.index)
+}
+
+fn checked_log_id(term: u64, index: u64) -> Result<LogId, CodecError> {
+    Ok(log_id(check_range("term", term)?, check_range("log index", index)?))
 }
 
 pub(super) fn optional_log_id_from_proto(id: Option<&internal::LogId>) -> Result<Option<LogId>, CodecError> {
@@ -137,9 +141,8 @@ pub(super) fn vote_from_proto(vote: Option<&internal::Vote>) -> Result<Vote, Cod
 
 pub(super) fn address_of(member: &Member) -> NodeAddress {
     NodeAddress {
-        name: member.name.as_str().to_owned(),
-        peer_address: member.peer_address.clone(),
-        client_address: member.client_address.clone(),
+        node_id: 0,
+        ..member_to_node_info(member)
     }
 }
 
@@ -163,18 +166,9 @@ pub(super) fn membership_to_proto(membership: &Membership) -> internal::Membersh
     let voters = |set: &BTreeSet<u64>| internal::VoterSet {
         node_ids: set.iter().copied().collect(),
     };
-    let node = |(&node_id, address): (&u64, &NodeAddress)| {
-        let NodeAddress {
-            name,
-            peer_address,
-            client_address,
-        } = address.clone();
-        internal::NodeInfo {
-            node_id,
-            name,
-            peer_address,
-            client_address,
-        }
+    let node = |(&node_id, address): (&u64, &NodeAddress)| internal::NodeInfo {
+        node_id,
+        ..address.clone()
     };
     internal::Membership {
         configs: membership.get_joint_config().iter().map(voters).collect(),
@@ -184,41 +178,30 @@ pub(super) fn membership_to_proto(membership: &Membership) -> internal::Membersh
 
 pub(super) fn membership_from_proto(membership: internal::Membership) -> Result<Membership, CodecError> {
     let mut nodes = BTreeMap::new();
-    for node in membership.nodes {
-        let internal::NodeInfo {
-            node_id,
-            name,
-            peer_address,
-            client_address,
-        } = node;
-        if !name.is_empty()
-            && let Err(error) = NodeName::parse(&name)
+    for mut address in membership.nodes {
+        let node_id = std::mem::take(&mut address.node_id);
+        if !address.name.is_empty()
+            && let Err(error) = NodeName::parse(&address.name)
         {
             return invalid(format!("invalid name of node {node_id}: {error}"));
         }
-        let address = NodeAddress {
-            name,
-            peer_address,
-            client_address,
-        };
         if nodes.insert(node_id, address).is_some() {
             return invalid(format!("duplicate node {node_id} in the configuration"));
         }
     }
-    let configs: Vec<BTreeSet<u64>> = membership
-        .configs
-        .into_iter()
-        .map(|set| set.node_ids.into_iter().collect())
-        .collect();
+    let voters = |set: internal::VoterSet| BTreeSet::from_iter(set.node_ids);
+    let configs = membership.configs.into_iter().map(voters).collect();
     Membership::new(configs, nodes).or_else(|error| invalid(error.to_string()))
 }
 
-pub(super) fn meta_to_proto(meta: &SnapshotMeta, snapshot_id: &str) -> internal::SnapshotMeta {
+pub(super) fn meta_to_proto(meta: &SnapshotMeta) -> internal::SnapshotMeta {
+    let term = meta.last_log_id.map_or(0, |last| last.committed_leader_id().term);
     internal::SnapshotMeta {
         last_log_id: meta.last_log_id.as_ref().map(log_id_to_proto),
         membership_log_id: meta.last_membership.log_id().as_ref().map(log_id_to_proto),
         membership: Some(membership_to_proto(meta.last_membership.membership())),
-        snapshot_id: snapshot_id.to_owned(),
+        // Part of the file format, but never read.
+        snapshot_id: format!("term-{term}"),
     }
 }
 
@@ -247,38 +230,35 @@ pub(super) fn meta_from_proto(meta: internal::SnapshotMeta) -> Result<SnapshotMe
 }
 
 /// Encodes an entry. The log and the messages to followers contain the same bytes.
-pub(super) fn record_to_bytes(record: &Record) -> Bytes {
+pub(super) fn entry_to_bytes(entry: &LogEntry) -> Bytes {
     use internal::log_record::Payload as Proto;
     let encode = |payload: Proto| {
-        let record = internal::LogRecord {
-            term: record.log_id.committed_leader_id().term,
-            index: record.log_id.index(),
+        let entry = internal::LogRecord {
+            term: entry.log_id.committed_leader_id().term,
+            index: entry.log_id.index(),
             payload: Some(payload),
         };
-        Bytes::from(record.encode_to_vec())
+        Bytes::from(entry.encode_to_vec())
     };
-    match &record.payload {
+    match &entry.payload {
         EntryPayload::Blank => encode(Proto::Blank(internal::Blank {})),
-        EntryPayload::Normal(entry) => entry.get_or_encode(|entry| encode(Proto::Entry(entry))),
+        EntryPayload::Normal(shared) => shared.get_or_encode(|message| encode(Proto::Entry(message))),
         EntryPayload::Membership(membership) => encode(Proto::Membership(membership_to_proto(membership))),
     }
 }
 
 /// Decodes an entry's id, even if a newer version wrote the entry.
-pub(super) fn record_id(bytes: &[u8]) -> Result<LogId, CodecError> {
-    let record = internal::LogRecord::decode(bytes)?;
-    Ok(log_id(
-        check_range("term", record.term)?,
-        check_range("log index", record.index)?,
-    ))
+pub(super) fn entry_id(bytes: &[u8]) -> Result<LogId, CodecError> {
+    let entry = internal::LogRecord::decode(bytes)?;
+    checked_log_id(entry.term, entry.index)
 }
 
-pub(super) fn records_from_bytes(records: impl IntoIterator<Item = Bytes>) -> Result<Vec<Record>, CodecError> {
-    let records = records.into_iter();
-    let mut decoded = Vec::with_capacity(records.size_hint().0);
-    for bytes in records {
-        match record_from_bytes(bytes) {
-            Ok(record) => decoded.push(record),
+pub(super) fn entries_from_bytes(entries: impl IntoIterator<Item = Bytes>) -> Result<Vec<LogEntry>, CodecError> {
+    let entries = entries.into_iter();
+    let mut decoded = Vec::with_capacity(entries.size_hint().0);
+    for bytes in entries {
+        match entry_from_bytes(bytes) {
+            Ok(entry) => decoded.push(entry),
             Err(CodecError::NewerVersion(None)) => return Err(CodecError::NewerVersion(last_format(&decoded))),
             Err(error) => return Err(error),
         }
@@ -286,33 +266,29 @@ pub(super) fn records_from_bytes(records: impl IntoIterator<Item = Bytes>) -> Re
     Ok(decoded)
 }
 
-/// Returns the format of the last `SetFormat` command in `records`.
-fn last_format(records: &[Record]) -> Option<Format> {
-    let entries = records.iter().filter_map(|record| match &record.payload {
-        EntryPayload::Normal(entry) => Some(entry.entry()),
-        EntryPayload::Blank | EntryPayload::Membership(_) => None,
+/// Returns the format of the last `SetFormat` command in `entries`.
+fn last_format(entries: &[LogEntry]) -> Option<Format> {
+    let requests = entries.iter().flat_map(|entry| match &entry.payload {
+        EntryPayload::Normal(shared) => shared.entry().requests.as_slice(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => &[],
     });
-    let commands = entries
-        .flat_map(|entry| &entry.requests)
-        .map(|request| &request.command);
-    let mut formats = commands.filter_map(|command| match command {
-        Command::SetFormat(format) => Some(format),
+    requests.rev().find_map(|request| match &request.command {
+        Command::SetFormat(format) => Some(format.clone()),
         _ => None,
-    });
-    formats.next_back().cloned()
+    })
 }
 
-pub(super) fn record_from_bytes(bytes: Bytes) -> Result<Record, CodecError> {
+pub(super) fn entry_from_bytes(bytes: Bytes) -> Result<LogEntry, CodecError> {
     use internal::log_record::Payload as Proto;
     let internal::LogRecord { term, index, payload } = decode_known(bytes.clone())?;
-    let id = log_id(check_range("term", term)?, check_range("log index", index)?);
-    let payload: Payload = match payload {
+    let id = checked_log_id(term, index)?;
+    let payload = match payload {
         Some(Proto::Blank(internal::Blank {})) => EntryPayload::Blank,
-        Some(Proto::Entry(entry)) => EntryPayload::Normal(LogEntry::from_record(log::entry_from_proto(entry)?, bytes)),
+        Some(Proto::Entry(entry)) => EntryPayload::Normal(SharedEntry::decoded(log::entry_from_proto(entry)?, bytes)),
         Some(Proto::Membership(membership)) => EntryPayload::Membership(membership_from_proto(membership)?),
         None => return invalid(format!("unknown payload type in entry {id}")),
     };
-    Ok(Record::new(id, payload))
+    Ok(LogEntry::new(id, payload))
 }
 
 pub(super) fn append_request_to_proto(request: &AppendEntriesRequest<TypeConfig>) -> internal::AppendRequest {
@@ -320,7 +296,7 @@ pub(super) fn append_request_to_proto(request: &AppendEntriesRequest<TypeConfig>
         vote: Some(vote_to_proto(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_proto),
         leader_commit: request.leader_commit.as_ref().map(log_id_to_proto),
-        records: request.entries.iter().map(record_to_bytes).collect(),
+        records: request.entries.iter().map(entry_to_bytes).collect(),
     }
 }
 
@@ -334,7 +310,7 @@ pub(super) fn append_request_from_proto(
         return invalid("invalid append: the sender isn't a leader");
     }
     let prev_log_id = optional_log_id_from_proto(request.prev_log_id.as_ref())?;
-    let entries = records_from_bytes(request.records)?;
+    let entries = entries_from_bytes(request.records)?;
     let mut last = prev_log_id;
     for entry in &entries {
         let id = entry.log_id;
@@ -355,23 +331,18 @@ pub(super) fn append_request_from_proto(
     })
 }
 
-pub(super) fn append_response_to_proto(result: &StreamAppendResult<TypeConfig>) -> internal::AppendResponse {
+pub(super) fn append_response_to_proto(result: &AppendResult, disk_full: bool) -> internal::AppendResponse {
     use internal::append_response::Result as Proto;
-    let result = match result {
+    let result = Some(match result {
         Ok(Some(matched)) => Proto::Matched(log_id_to_proto(matched)),
         Ok(None) => Proto::Empty(true),
         Err(StreamAppendError::Conflict(conflict)) => Proto::Conflict(log_id_to_proto(conflict)),
         Err(StreamAppendError::HigherVote(vote)) => Proto::HigherVote(vote_to_proto(vote)),
-    };
-    internal::AppendResponse {
-        result: Some(result),
-        ..internal::AppendResponse::default()
-    }
+    });
+    internal::AppendResponse { result, disk_full }
 }
 
-pub(super) fn append_response_from_proto(
-    response: &internal::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, CodecError> {
+pub(super) fn append_response_from_proto(response: &internal::AppendResponse) -> Result<AppendResult, CodecError> {
     use internal::append_response::Result as Proto;
     Ok(match &response.result {
         Some(Proto::Matched(matched)) => Ok(Some(log_id_from_proto(matched)?)),
@@ -394,11 +365,8 @@ pub(super) fn transfer_from_proto(
     request: &internal::TransferLeaderRequest,
 ) -> Result<TransferLeaderRequest<TypeConfig>, CodecError> {
     let vote = vote_from_proto(request.from.as_ref())?;
-    Ok(TransferLeaderRequest::new(
-        vote,
-        request.to,
-        optional_log_id_from_proto(request.last_log_id.as_ref())?,
-    ))
+    let last_log_id = optional_log_id_from_proto(request.last_log_id.as_ref())?;
+    Ok(TransferLeaderRequest::new(vote, request.to, last_log_id))
 }
 
 #[cfg(test)]
@@ -410,6 +378,7 @@ mod tests {
 
     fn address(name: &str) -> NodeAddress {
         NodeAddress {
+            node_id: 0,
             name: name.into(),
             peer_address: format!("{name}:7500"),
             client_address: format!("{name}:7400"),
@@ -426,12 +395,12 @@ mod tests {
         Membership::new(vec![[1, 2, 3].into(), [1, 2, 4].into()], BTreeMap::from(nodes)).unwrap()
     }
 
-    fn records() -> Vec<Record> {
+    fn entries() -> Vec<LogEntry> {
         let entry = log::Proposal::new(LeaseTime(7), 8, vec![LeaseId(1), LeaseId(5)], vec![]);
         vec![
-            Record::new(log_id(1, 3), EntryPayload::Blank),
-            Record::new(log_id(1, 4), EntryPayload::Membership(joint_membership())),
-            Record::new(log_id(2, 5), EntryPayload::Normal(LogEntry::new(entry))),
+            LogEntry::new(log_id(1, 3), EntryPayload::Blank),
+            LogEntry::new(log_id(1, 4), EntryPayload::Membership(joint_membership())),
+            LogEntry::new(log_id(2, 5), EntryPayload::Normal(SharedEntry::new(entry))),
         ]
     }
 
@@ -440,38 +409,38 @@ mod tests {
             vote: Vote::new_committed(2, 1),
             prev_log_id: Some(log_id(1, 2)),
             leader_commit: Some(log_id(1, 1)),
-            entries: records(),
+            entries: entries(),
         }
     }
 
     #[test]
-    fn records_round_trip() {
-        for record in records() {
-            let bytes = record_to_bytes(&record);
-            let decoded = record_from_bytes(bytes.clone()).unwrap();
-            assert_eq!(decoded.log_id, record.log_id);
-            assert_eq!(format!("{decoded:?}"), format!("{record:?}"));
-            assert_eq!(record_to_bytes(&decoded), bytes, "a follower keeps the leader's bytes");
+    fn entries_round_trip() {
+        for entry in entries() {
+            let bytes = entry_to_bytes(&entry);
+            let decoded = entry_from_bytes(bytes.clone()).unwrap();
+            assert_eq!(decoded.log_id, entry.log_id);
+            assert_eq!(format!("{decoded:?}"), format!("{entry:?}"));
+            assert_eq!(entry_to_bytes(&decoded), bytes, "a follower keeps the leader's bytes");
         }
     }
 
     #[test]
-    fn error_for_newer_record_names_its_version() {
+    fn error_for_newer_entry_names_its_version() {
         let format = Format {
             number: FORMAT + 1,
             version: "9.8.7".into(),
         };
         let set_format = log::Proposal::new(LeaseTime(0), 0, vec![], vec![Write::set_format(format)]);
-        let set_format = Record::new(log_id(1, 3), EntryPayload::Normal(LogEntry::new(set_format)));
-        let mut newer = record_to_bytes(&Record::new(log_id(1, 4), EntryPayload::Blank)).to_vec();
+        let set_format = LogEntry::new(log_id(1, 3), EntryPayload::Normal(SharedEntry::new(set_format)));
+        let mut newer = entry_to_bytes(&LogEntry::new(log_id(1, 4), EntryPayload::Blank)).to_vec();
         prost::encoding::uint32::encode(99, &1, &mut newer);
         let newer = Bytes::from(newer);
-        assert_eq!(record_id(&newer).unwrap(), log_id(1, 4));
+        assert_eq!(entry_id(&newer).unwrap(), log_id(1, 4));
 
         let version = env!("CARGO_PKG_VERSION");
-        let error_message = |records: Vec<Bytes>| records_from_bytes(records).unwrap_err().to_string();
+        let error_message = |entries: Vec<Bytes>| entries_from_bytes(entries).unwrap_err().to_string();
         assert_eq!(
-            error_message(vec![record_to_bytes(&set_format), newer.clone()]),
+            error_message(vec![entry_to_bytes(&set_format), newer.clone()]),
             format!(
                 "cannot read format {}, introduced in 9.8.7: this is version {version}. \
                  Start 9.8.7 or newer; the data is intact",
@@ -522,7 +491,7 @@ mod tests {
         ];
         for response in responses {
             assert_eq!(
-                append_response_from_proto(&append_response_to_proto(&response)).unwrap(),
+                append_response_from_proto(&append_response_to_proto(&response, false)).unwrap(),
                 response
             );
         }
@@ -542,7 +511,7 @@ mod tests {
                 last_log_id: last,
                 last_membership: membership,
             };
-            assert_eq!(meta_from_proto(meta_to_proto(&meta, "id")).unwrap(), meta);
+            assert_eq!(meta_from_proto(meta_to_proto(&meta)).unwrap(), meta);
         }
     }
 

@@ -6,8 +6,8 @@
 //! index.
 //!
 //! A notice therefore waits for the next entries, but only if entries closely followed the last few notices. In a
-//! quiet cluster, notices are sent immediately, so that a follower's watchers see no delay. Neither do clients that
-//! write to one node and then read from another.
+//! quiet cluster, notices are sent immediately, so they add no latency for a follower's watchers, or for
+//! clients that write to one node and then read from another.
 
 use std::time::Duration;
 
@@ -30,8 +30,6 @@ type Append = AppendEntriesRequest<TypeConfig>;
 /// The stream of appends to one follower in one term.
 struct NoticeMerger<S> {
     input: Fuse<S>,
-    /// Set once the first append has been sent. That append probes the follower's log, so it is never delayed.
-    started: bool,
     /// The time of the first commit notice since entries were last sent.
     first_notice_at: Option<Instant>,
     /// The commit notice that is being delayed, if any.
@@ -47,7 +45,6 @@ where
 {
     let appends = NoticeMerger {
         input: input.fuse(),
-        started: false,
         first_notice_at: None,
         pending_notice: None,
         streak: 0,
@@ -73,8 +70,7 @@ impl<S: Stream<Item = Append> + Unpin> NoticeMerger<S> {
             let Some(append) = append else {
                 return self.pending_notice.take();
             };
-            let first = !std::mem::replace(&mut self.started, true);
-            if first || !append.entries.is_empty() {
+            if !append.entries.is_empty() {
                 if let Some(notice_at) = self.first_notice_at.take() {
                     let within_delay = notice_at.elapsed() <= NOTICE_DELAY_MAX;
                     self.streak = if within_delay { self.streak.saturating_add(1) } else { 0 };
@@ -98,25 +94,25 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::{
-        super::types::{Record, Vote, log_id},
+        super::types::{LogEntry, Vote, log_id},
         *,
     };
 
     const SHORT_GAP: Duration = Duration::from_micros(400);
     const LONG_GAP: Duration = Duration::from_millis(20);
 
-    /// Returns an append with the commit index `committed`, and with the entry after `last` if `with_record` is set.
-    fn append(last: u64, with_record: bool, committed: u64) -> Append {
-        let record = Record::new(log_id(1, last + 1), EntryPayload::Blank);
+    /// Returns an append with the commit index `committed`, and with the entry after `last` if `with_entry` is set.
+    fn append(last: u64, with_entry: bool, committed: u64) -> Append {
+        let entry = LogEntry::new(log_id(1, last + 1), EntryPayload::Blank);
         AppendEntriesRequest {
             vote: Vote::new_committed(1, 1),
             prev_log_id: Some(log_id(1, last)),
-            entries: with_record.then_some(record).into_iter().collect(),
+            entries: with_entry.then_some(entry).into_iter().collect(),
             leader_commit: Some(log_id(1, committed)),
         }
     }
 
-    fn records(last: u64, committed: u64) -> Append {
+    fn entries(last: u64, committed: u64) -> Append {
         append(last, true, committed)
     }
 
@@ -159,7 +155,7 @@ mod tests {
                 stream.send(notice(index));
                 assert_eq!(stream.drain().await, [(0, index)], "notices aren't delayed yet");
                 tokio::time::advance(SHORT_GAP).await;
-                stream.send(records(index, index));
+                stream.send(entries(index, index));
                 assert_eq!(stream.drain().await, [(1, index)]);
             }
             (stream, last)
@@ -188,7 +184,7 @@ mod tests {
     async fn notice_is_sent_immediately_in_quiet_cluster() {
         let mut stream = TestStream::start().await;
         for index in 1..20 {
-            stream.send(records(index - 1, index - 1));
+            stream.send(entries(index - 1, index - 1));
             assert_eq!(stream.drain().await, [(1, index - 1)]);
             stream.send(notice(index));
             assert_eq!(stream.drain().await, [(0, index)]);
@@ -197,13 +193,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn notice_is_merged_with_following_records() {
+    async fn notice_is_merged_with_following_entries() {
         let (mut stream, last) = TestStream::start_with_delay_active().await;
         for index in last + 1..last + 9 {
             stream.send(notice(index));
             assert_eq!(stream.drain().await, [], "the notice is delayed");
             tokio::time::advance(SHORT_GAP).await;
-            stream.send(records(index, index));
+            stream.send(entries(index, index));
             assert_eq!(stream.drain().await, [(1, index)]);
         }
     }
@@ -223,11 +219,11 @@ mod tests {
             "the delay starts at the first notice"
         );
 
-        stream.send(records(last + 2, last + 2));
+        stream.send(entries(last + 2, last + 2));
         stream.send(notice(last + 3));
         assert_eq!(stream.drain().await, [(1, last + 2), (0, last + 3)]);
         tokio::time::advance(SHORT_GAP).await;
-        stream.send(records(last + 3, last + 3));
+        stream.send(entries(last + 3, last + 3));
         stream.send(notice(last + 4));
         assert_eq!(
             stream.drain().await,

@@ -8,12 +8,11 @@ use std::{
     time::Duration,
 };
 
-use openraft::async_runtime::watch::WatchReceiver as _;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
-use super::{Core, apply_progress::ApplyProgress, leadership::successor};
-use crate::{model::NodeId, wire::internal::AppendResponse};
+use super::{handle::Shared, leadership::successor};
+use crate::model::NodeId;
 
 /// The interval at which a node that is low on disk space purges its log.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,13 +53,8 @@ pub(super) struct Disks {
 struct Reports {
     term: u64,
     since: Instant,
-    nodes: BTreeMap<u64, Report>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Report {
-    space: DiskSpace,
-    received_at: Instant,
+    /// Each follower's latest report, and when it arrived.
+    nodes: BTreeMap<u64, (DiskSpace, Instant)>,
 }
 
 impl Reports {
@@ -70,12 +64,6 @@ impl Reports {
             since: Instant::now(),
             nodes: BTreeMap::new(),
         }
-    }
-}
-
-impl Report {
-    fn is_full(&self) -> bool {
-        self.space >= DiskSpace::Full
     }
 }
 
@@ -103,23 +91,14 @@ impl Disks {
         let _ = local.wait_for(|space| *space == DiskSpace::Exhausted).await;
     }
 
-    /// Adds this node's disk space to a response to the leader.
-    pub(super) fn add_local_status(&self, response: AppendResponse) -> AppendResponse {
-        AppendResponse {
-            disk_full: self.local() >= DiskSpace::Full,
-            ..response
-        }
-    }
-
     /// Records the disk space that a node reported to this node as the leader of `term`.
     pub(super) fn record(&self, term: u64, node_id: NodeId, space: DiskSpace) {
-        let mut reports = self.lock();
+        let mut reports = self.reports.lock();
         if term > reports.term {
             *reports = Reports::new(term);
         }
         if term == reports.term {
-            let received_at = Instant::now();
-            reports.nodes.insert(node_id.0, Report { space, received_at });
+            reports.nodes.insert(node_id.0, (space, Instant::now()));
         }
     }
 
@@ -131,19 +110,15 @@ impl Disks {
         voters: impl Iterator<Item = u64>,
     ) -> Option<BTreeSet<u64>> {
         let local_is_full = self.local() >= DiskSpace::Full;
-        let reports = self.lock();
+        let reports = self.reports.lock();
         let is_recent = |at: Instant| at.elapsed() <= self.report_ttl;
-        if !local_is_full
-            && !reports
-                .nodes
-                .values()
-                .any(|report| report.is_full() && is_recent(report.received_at))
-        {
+        let is_full = |&(space, at): &(DiskSpace, Instant)| space >= DiskSpace::Full && is_recent(at);
+        if !local_is_full && !reports.nodes.values().any(is_full) {
             return None;
         }
         let has_space = |id: &u64| match reports.nodes.get(id) {
             _ if *id == local_id.0 => !local_is_full,
-            Some(report) => !report.is_full() && is_recent(report.received_at),
+            Some(&(space, at)) => space < DiskSpace::Full && is_recent(at),
             // The voter may not have reported yet in this term.
             None => is_recent(reports.since),
         };
@@ -152,19 +127,15 @@ impl Disks {
 
     /// Returns the space that a node reported recently.
     pub(super) fn reported_space(&self, node_id: u64) -> Option<DiskSpace> {
-        let reports = self.lock();
-        let report = reports.nodes.get(&node_id)?;
-        (report.received_at.elapsed() <= self.report_ttl).then_some(report.space)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock()
+        let (space, at) = *self.reports.lock().nodes.get(&node_id)?;
+        (at.elapsed() <= self.report_ttl).then_some(space)
     }
 }
 
 /// While disk space is low, purges the log up to the latest snapshot and transfers the leadership to a voter with
 /// space. Returns when the node stops.
-pub(super) async fn handle_low_space(core: Core, disks: Arc<Disks>, progress: Arc<ApplyProgress>) {
+pub(super) async fn handle_low_space(raft: Arc<Shared>) {
+    let (core, disks, progress) = (&raft.core, &raft.disks, &raft.progress);
     let mut local = disks.local.subscribe();
     let mut last_transfer: Option<Instant> = None;
     loop {
@@ -175,15 +146,8 @@ pub(super) async fn handle_low_space(core: Core, disks: Arc<Disks>, progress: Ar
         progress.set_low_space(true);
         let mut full_since: Option<Instant> = None;
         while disks.local() >= DiskSpace::Low {
-            let snapshot_log_id = {
-                let metrics = core.metrics();
-                let metrics = metrics.borrow_watched();
-                metrics
-                    .snapshot
-                    .filter(|snapshot_log_id| Some(*snapshot_log_id) > metrics.purged)
-            };
-            if let Some(snapshot_log_id) = snapshot_log_id
-                && core.trigger().purge_log(snapshot_log_id.index()).await.is_err()
+            if let Some(snapshot) = raft.metrics(|metrics| metrics.snapshot.filter(|id| Some(*id) > metrics.purged))
+                && core.trigger().purge_log(snapshot.index()).await.is_err()
             {
                 return;
             }
@@ -193,15 +157,11 @@ pub(super) async fn handle_low_space(core: Core, disks: Arc<Disks>, progress: Ar
                 true => (EXHAUSTED_TRANSFER_DELAY, EXHAUSTED_TRANSFER_DELAY),
                 false => (TRANSFER_DELAY, TRANSFER_RETRY_INTERVAL),
             };
-            // Even a voter with a full disk can store removals and renewals.
-            let is_better = |voter: &u64| {
-                disks
-                    .reported_space(*voter)
-                    .is_some_and(|space| space < DiskSpace::Full || exhausted)
-            };
             if full_since.is_some_and(|since| since.elapsed() >= delay)
                 && last_transfer.is_none_or(|at| at.elapsed() > retry_interval)
-                && let Some(successor) = successor(&core, &disks).filter(is_better)
+                && let Some(successor) = successor(&raft)
+                // A full disk is better than an exhausted one: it can still store removals and renewals.
+                && disks.reported_space(successor).is_some_and(|space| space < DiskSpace::Full || exhausted)
             {
                 last_transfer = Some(Instant::now());
                 tracing::warn!(to = successor, "low disk space: transferring leadership");

@@ -1,104 +1,74 @@
 //! Caches the newest log entries in decoded form, so that the state machine and the replication streams don't decode
-//! them again.
+//! them again. The store keeps its own tail in memory, but only as bytes.
 
 use std::collections::VecDeque;
 
-use super::types::Record;
+use super::types::LogEntry;
 
 /// The maximum number of cached entries. Decoded entries take several times as much memory as encoded ones, so older
 /// entries are read from the store's cache instead.
-const RECORDS_MAX: usize = 4_096;
+const ENTRIES_MAX: usize = 4_096;
 /// The maximum encoded size of the entries. A single entry may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 /// The number of entries that stay cached after they were applied, for a follower that is slightly behind.
-const APPLIED_RECORDS_KEPT: u64 = 8;
+const APPLIED_ENTRIES_KEPT: u64 = 8;
 
 /// The newest entries of the log, without gaps.
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
-    records: VecDeque<(Record, usize)>,
+    /// The entries and their encoded sizes.
+    entries: VecDeque<(LogEntry, usize)>,
     bytes: usize,
 }
 
 impl EntryCache {
     /// Adds an entry with an encoded size of `bytes`. Clears the cache first if the entry's index isn't the next one.
-    pub(super) fn push(&mut self, record: Record, bytes: usize) {
-        if self.end().is_some_and(|end| end != record.log_id.index()) {
-            self.clear();
+    pub(super) fn push(&mut self, entry: LogEntry, bytes: usize) {
+        if let Some((newest, _)) = self.entries.back()
+            && newest.log_id.index() + 1 != entry.log_id.index()
+        {
+            *self = Self::default();
         }
-        self.records.push_back((record, bytes));
+        self.entries.push_back((entry, bytes));
         self.bytes += bytes;
-        while self.records.len() > RECORDS_MAX || (self.bytes > BYTES_MAX && self.records.len() > 1) {
-            self.drop_oldest();
+        while self.entries.len() > ENTRIES_MAX || (self.bytes > BYTES_MAX && self.entries.len() > 1) {
+            self.purge_through(self.entries[0].0.log_id.index());
         }
     }
 
     /// Removes the entries from `index` on.
     pub(super) fn truncate_from(&mut self, index: u64) {
-        while self
-            .records
-            .back()
-            .is_some_and(|(record, _)| record.log_id.index() >= index)
-        {
-            if let Some((_, bytes)) = self.records.pop_back() {
-                self.bytes -= bytes;
-            }
+        while let Some((_, bytes)) = self.entries.pop_back_if(|(entry, _)| entry.log_id.index() >= index) {
+            self.bytes -= bytes;
         }
     }
 
     /// Removes the entries through `index`.
     pub(super) fn purge_through(&mut self, index: u64) {
-        while self
-            .records
-            .front()
-            .is_some_and(|(record, _)| record.log_id.index() <= index)
-        {
-            self.drop_oldest();
+        while let Some((_, bytes)) = self.entries.pop_front_if(|(entry, _)| entry.log_id.index() <= index) {
+            self.bytes -= bytes;
         }
     }
 
-    /// Evicts entries at least `APPLIED_RECORDS_KEPT` behind the applied index, `index`.
+    /// Evicts entries at least `APPLIED_ENTRIES_KEPT` behind the applied index, `index`.
     pub(super) fn evict_applied(&mut self, index: u64) {
-        self.purge_through(index.saturating_sub(APPLIED_RECORDS_KEPT));
-    }
-
-    fn clear(&mut self) {
-        self.records.clear();
-        self.bytes = 0;
+        self.purge_through(index.saturating_sub(APPLIED_ENTRIES_KEPT));
     }
 
     /// Returns entries from `start` up to, but not including, `end`: as many as fit into `max_bytes`, but at least one.
     /// Returns `None` if the entry at `start` isn't cached.
-    pub(super) fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<Record>> {
-        let first = self.records.front()?.0.log_id.index();
+    pub(super) fn read(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<LogEntry>> {
+        let first = self.entries.front()?.0.log_id.index();
         let skip = usize::try_from(start.checked_sub(first)?).ok()?;
-        let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-        if skip >= self.records.len() || count == 0 {
-            return None;
+        let (mut entries, mut total_bytes) = (Vec::new(), 0);
+        for (entry, bytes) in self.entries.iter().skip(skip) {
+            total_bytes += bytes;
+            if entry.log_id.index() >= end || (total_bytes > max_bytes && !entries.is_empty()) {
+                break;
+            }
+            entries.push(entry.clone());
         }
-        let mut total_bytes = 0_usize;
-        let mut fits = |bytes: usize| {
-            let first = total_bytes == 0;
-            total_bytes = total_bytes.saturating_add(bytes.max(1));
-            first || total_bytes <= max_bytes
-        };
-        let records = self
-            .records
-            .range(skip..)
-            .take(count)
-            .take_while(|(_, bytes)| fits(*bytes));
-        Some(records.map(|(record, _)| record.clone()).collect())
-    }
-
-    /// Returns the index after the newest entry.
-    fn end(&self) -> Option<u64> {
-        self.records.back().map(|(record, _)| record.log_id.index() + 1)
-    }
-
-    fn drop_oldest(&mut self) {
-        if let Some((_, bytes)) = self.records.pop_front() {
-            self.bytes -= bytes;
-        }
+        (!entries.is_empty()).then_some(entries)
     }
 }
 
@@ -108,18 +78,18 @@ mod tests {
 
     use super::{super::types::log_id, *};
 
-    fn record(index: u64) -> Record {
-        Record::new(log_id(1, index), EntryPayload::Blank)
+    fn entry(index: u64) -> LogEntry {
+        LogEntry::new(log_id(1, index), EntryPayload::Blank)
     }
 
     fn entry_cache(range: std::ops::Range<u64>) -> EntryCache {
         let mut entry_cache = EntryCache::default();
-        range.for_each(|index| entry_cache.push(record(index), 10));
+        range.for_each(|index| entry_cache.push(entry(index), 10));
         entry_cache
     }
 
-    fn indexes(records: Option<Vec<Record>>) -> Option<Vec<u64>> {
-        records.map(|records| records.iter().map(|record| record.log_id.index()).collect())
+    fn indexes(entries: Option<Vec<LogEntry>>) -> Option<Vec<u64>> {
+        entries.map(|entries| entries.iter().map(|entry| entry.log_id.index()).collect())
     }
 
     #[test]
@@ -148,9 +118,9 @@ mod tests {
         entry_cache.truncate_from(8);
         entry_cache.purge_through(5);
         assert_eq!(indexes(entry_cache.read(6, 20, 1_000)), Some(vec![6, 7]));
-        entry_cache.push(record(8), 10);
+        entry_cache.push(entry(8), 10);
         assert_eq!(indexes(entry_cache.read(6, 20, 1_000)), Some(vec![6, 7, 8]));
-        entry_cache.push(record(20), 10);
+        entry_cache.push(entry(20), 10);
         assert_eq!(
             indexes(entry_cache.read(20, 30, 1_000)),
             Some(vec![20]),
@@ -160,10 +130,10 @@ mod tests {
     }
 
     #[test]
-    fn records_and_bytes_are_bounded() {
-        let mut entry_cache = entry_cache(0..RECORDS_MAX as u64 + 5);
-        assert_eq!(entry_cache.records.len(), RECORDS_MAX);
-        entry_cache.push(record(RECORDS_MAX as u64 + 5), BYTES_MAX + 1);
-        assert_eq!(entry_cache.records.len(), 1, "an oversized entry evicts all others");
+    fn entries_and_bytes_are_bounded() {
+        let mut entry_cache = entry_cache(0..ENTRIES_MAX as u64 + 5);
+        assert_eq!(entry_cache.entries.len(), ENTRIES_MAX);
+        entry_cache.push(entry(ENTRIES_MAX as u64 + 5), BYTES_MAX + 1);
+        assert_eq!(entry_cache.entries.len(), 1, "an oversized entry evicts all others");
     }
 }

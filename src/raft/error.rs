@@ -12,17 +12,6 @@ pub enum StartError {
     /// The process must exit: the disk failed, or a newer version wrote the log or the latest snapshot.
     #[error("{0}")]
     Fatal(String),
-    /// The runtime is shutting down.
-    #[error("the runtime is shutting down")]
-    ShuttingDown,
-}
-
-/// The reason why the initial configuration was rejected.
-#[derive(Debug, thiserror::Error)]
-pub enum InitializeError {
-    /// The log isn't empty, so the cluster already has a configuration.
-    #[error("the cluster is already initialized")]
-    AlreadyInitialized,
     /// The list of members is empty, or this node isn't in it.
     #[error("invalid initial configuration: {0}")]
     Members(String),

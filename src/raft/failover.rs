@@ -12,15 +12,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use openraft::async_runtime::watch::WatchReceiver as _;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::{
-    sync::{Notify, mpsc, watch},
+    sync::{Notify, mpsc},
     time::Instant,
 };
 
-use super::{Core, Leadership, Timings};
+use super::{Metrics, handle::Shared};
 
 /// The delay between the expiry of the leader's lease on this node and the first election attempt.
 const LEASE_EXPIRY_MARGIN: Duration = Duration::from_millis(5);
@@ -30,7 +29,7 @@ const ELECTION_STAGGER: Duration = Duration::from_millis(60);
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 20..=35;
 /// The initial backoff between election attempts after a member has started.
 const STARTUP_BACKOFF: Duration = Duration::from_millis(200);
-/// An append after a gap this long counts as a new contact, because the leader may have been presumed dead.
+/// An append after a gap this long is treated as a new contact, because the leader may have been presumed dead.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The capacity of the queue of disconnect events. Further events are redundant and are dropped.
 const CLOSED_CONNECTIONS_MAX: usize = 16;
@@ -84,13 +83,6 @@ impl LeaderContact {
         let _ = self.closed_connections.try_send(leader);
     }
 
-    /// Returns whether an append of this leader and term arrived within the last `max_age`.
-    pub(super) fn is_recent(&self, term: u64, node_id: u64, max_age: Duration) -> bool {
-        let leader = Leader { term, node_id };
-        self.last()
-            .is_some_and(|(last, at)| last == leader && at.elapsed() <= max_age)
-    }
-
     /// Returns the leader of the latest term that has sent an append, and the time of its last append.
     pub(super) fn last(&self) -> Option<(Leader, Instant)> {
         *self.last.lock()
@@ -98,38 +90,30 @@ impl LeaderContact {
 }
 
 /// Requests elections whenever a connection from the leader closes. Runs until the node stops.
-pub(super) async fn handle_closed_connections(
-    core: Core,
-    leader_contact: Arc<LeaderContact>,
-    mut disconnects: mpsc::Receiver<Leader>,
-    timings: Timings,
-) {
+pub(super) async fn handle_closed_connections(raft: Arc<Shared>, mut disconnects: mpsc::Receiver<Leader>) {
     while let Some(leader) = disconnects.recv().await {
-        request_elections(&core, &leader_contact, leader, &timings).await;
+        request_elections(&raft, leader).await;
         while disconnects.try_recv().is_ok_and(|other| other.term <= leader.term) {}
     }
 }
 
 /// Requests elections until the leader is replaced or turns out to be alive, or until the regular election timeouts
 /// take over.
-async fn request_elections(core: &Core, leader_contact: &LeaderContact, leader: Leader, timings: &Timings) {
+async fn request_elections(raft: &Shared, leader: Leader) {
+    let timings = raft.options.timings;
     let closed_at = Instant::now();
     let lease = timings.election_max;
     let deadline = closed_at + 3 * timings.election_max;
-    let stagger = match rank(core, leader) {
-        Some(rank) => ELECTION_STAGGER * rank,
-        None => return,
+    let Some(rank) = raft.metrics(|metrics| rank(metrics, leader)) else {
+        return;
     };
-    loop {
-        let Some((last, at)) = leader_contact.last() else {
-            return;
-        };
+    while let Some((last, at)) = raft.leader_contact.last() {
         let has_live_leader = last != leader || at > closed_at + 2 * timings.heartbeat;
-        let term_changed = core.metrics().borrow_watched().current_term != leader.term;
+        let term_changed = raft.metrics(|metrics| metrics.current_term) != leader.term;
         if has_live_leader || term_changed || Instant::now() >= deadline {
             return;
         }
-        let attempt_at = at + lease + LEASE_EXPIRY_MARGIN + stagger;
+        let attempt_at = at + lease + LEASE_EXPIRY_MARGIN + ELECTION_STAGGER * rank;
         if Instant::now() < attempt_at {
             tokio::time::sleep_until(attempt_at).await;
             continue;
@@ -139,7 +123,7 @@ async fn request_elections(core: &Core, leader_contact: &LeaderContact, leader: 
             term = leader.term,
             "connection from leader closed: requesting an election"
         );
-        if core.trigger().elect(true).await.is_err() {
+        if raft.core.trigger().elect(true).await.is_err() {
             return;
         }
         let delay_ms = rand::rng().random_range(RETRY_DELAY_MS);
@@ -147,37 +131,32 @@ async fn request_elections(core: &Core, leader_contact: &LeaderContact, leader: 
     }
 }
 
-/// Requests elections after each start of a member, until the regular election timeouts take over.
-pub(super) async fn handle_started_members(
-    core: Core,
-    leadership: watch::Receiver<Leadership>,
-    member_started: Arc<Notify>,
-    timings: Timings,
-) {
-    member_started.notified().await;
+/// Requests elections whenever a member starts, until the regular election timeouts take over.
+pub(super) async fn handle_started_members(raft: Arc<Shared>) {
+    raft.member_started.notified().await;
     loop {
-        let elections = tokio::time::timeout(timings.election_max, elect_while_leaderless(&core, &leadership));
+        let elections = tokio::time::timeout(raft.options.timings.election_max, elect_while_leaderless(&raft));
         tokio::select! {
-            _ = elections => member_started.notified().await,
-            () = member_started.notified() => {}
+            _ = elections => raft.member_started.notified().await,
+            () = raft.member_started.notified() => {}
         }
     }
 }
 
 /// Requests elections while there is no leader: first after a delay staggered by node id, then with exponential
 /// backoff. One attempt isn't enough: the vote may be split, or the other voters may not be ready yet.
-async fn elect_while_leaderless(core: &Core, leadership: &watch::Receiver<Leadership>) {
-    let current_term = || core.metrics().borrow_watched().current_term;
+async fn elect_while_leaderless(raft: &Shared) {
+    let current_term = || raft.metrics(|metrics| metrics.current_term);
     // Even the voter with the lowest id waits, because an append from a leader may be about to arrive.
-    let mut delay = ELECTION_STAGGER * (1 + voters_with_lower_id(core));
+    let mut delay = ELECTION_STAGGER * (1 + raft.metrics(voters_with_lower_id));
     let mut backoff = STARTUP_BACKOFF;
     loop {
         let term = current_term();
         tokio::time::sleep(delay).await;
         // A new term means that an election is in progress.
-        if leadership.borrow().leader.is_none() && current_term() == term {
+        if raft.leadership.borrow().leader.is_none() && current_term() == term {
             tracing::debug!(term, "no leader: requesting an election");
-            if core.trigger().elect(true).await.is_err() {
+            if raft.core.trigger().elect(true).await.is_err() {
                 return;
             }
         }
@@ -186,24 +165,16 @@ async fn elect_while_leaderless(core: &Core, leadership: &watch::Receiver<Leader
     }
 }
 
-/// Returns the number of voters whose id is lower than this node's.
-fn voters_with_lower_id(core: &Core) -> u32 {
-    let metrics = core.metrics();
-    let metrics = metrics.borrow_watched();
+fn voters_with_lower_id(metrics: &Metrics) -> u32 {
     let voters = metrics.membership_config.voter_ids();
     voters.map(|id| u32::from(id < metrics.id)).sum()
 }
 
 /// Returns this node's position in the election order of the voters other than the leader. The order changes with each
 /// term. Returns `None` if this node isn't a voter, or is the leader itself.
-fn rank(core: &Core, leader: Leader) -> Option<u32> {
-    let metrics = core.metrics();
-    let metrics = metrics.borrow_watched();
-    let candidates: Vec<u64> = metrics
-        .membership_config
-        .voter_ids()
-        .filter(|&id| id != leader.node_id)
-        .collect();
+fn rank(metrics: &Metrics, leader: Leader) -> Option<u32> {
+    let voters = metrics.membership_config.voter_ids();
+    let candidates: Vec<u64> = voters.filter(|&id| id != leader.node_id).collect();
     let position = candidates.iter().position(|&id| id == metrics.id)? as u64;
     let rank = (position + leader.term) % candidates.len() as u64;
     u32::try_from(rank).ok()

@@ -29,7 +29,7 @@ use super::{
     codec,
     fatal::Fatal,
     snapshot,
-    types::{LogEntry, Membership, NodeAddress, Record, SnapshotMeta, StoredMembership, log_id},
+    types::{LogEntry, Membership, NodeAddress, SharedEntry, SnapshotMeta, StoredMembership, log_id},
 };
 use crate::registry::invariants::assert_invariants;
 use crate::{
@@ -90,22 +90,22 @@ impl Recording {
 
     /// Generates the golden files for the current version.
     fn generate() -> Self {
-        let records = records();
-        let middle = records.len() / 2;
+        let entries = entries();
+        let middle = entries.len() / 2;
         let mut log = Vec::new();
         let mut registry = Registry::new();
         let mut hashes = String::new();
         let mut snapshot = Vec::new();
-        for (position, record) in records.iter().enumerate() {
-            let bytes = codec::record_to_bytes(record);
+        for (position, entry) in entries.iter().enumerate() {
+            let bytes = codec::entry_to_bytes(entry);
             log.extend(u32::try_from(bytes.len()).unwrap().to_le_bytes());
             log.extend(bytes);
-            apply(&mut registry, record);
-            hashes += &hash_line(record, registry.state());
+            apply(&mut registry, entry);
+            hashes += &hash_line(entry, registry.state());
             if position == middle {
                 let meta = SnapshotMeta {
-                    last_log_id: Some(record.log_id),
-                    last_membership: StoredMembership::new(Some(records[0].log_id), membership()),
+                    last_log_id: Some(entry.log_id),
+                    last_membership: StoredMembership::new(Some(entries[0].log_id), membership()),
                 };
                 snapshot = snapshot_bytes(&meta, registry.state());
             }
@@ -114,29 +114,29 @@ impl Recording {
     }
 
     /// Returns the log's encoded entries.
-    fn records(&self) -> Vec<Bytes> {
-        let (mut rest, mut records) = (self.log.as_slice(), Vec::new());
+    fn entries(&self) -> Vec<Bytes> {
+        let (mut rest, mut entries) = (self.log.as_slice(), Vec::new());
         while let Some((length, tail)) = rest.split_first_chunk() {
-            let (record, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
-            records.push(Bytes::copy_from_slice(record));
+            let (entry, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
+            entries.push(Bytes::copy_from_slice(entry));
             rest = tail;
         }
-        records
+        entries
     }
 
     /// Replays the whole log, and then replays the part after the snapshot on top of it.
     fn replay(&self) {
-        let records = codec::records_from_bytes(self.records()).unwrap();
-        assert_eq!(replay_hashes(Registry::new(), &records), self.hashes);
+        let entries = codec::entries_from_bytes(self.entries()).unwrap();
+        assert_eq!(replay_hashes(Registry::new(), &entries), self.hashes);
 
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
-        let mut file = store.receive("golden", 1, self.snapshot.len() as u64).unwrap();
+        let mut file = store.receive(1, self.snapshot.len() as u64).unwrap();
         file.write_all(&self.snapshot).unwrap();
         let (meta, state) = snapshot::read(&file.verify_and_sync().unwrap(), &Fatal::default()).unwrap();
-        let rest: Vec<Record> = records
+        let rest: Vec<LogEntry> = entries
             .into_iter()
-            .skip_while(|record| Some(record.log_id) <= meta.last_log_id)
+            .skip_while(|entry| Some(entry.log_id) <= meta.last_log_id)
             .collect();
         assert!(!rest.is_empty());
         let hashes = replay_hashes(Registry::from_state(state), &rest);
@@ -144,28 +144,28 @@ impl Recording {
     }
 }
 
-fn apply(registry: &mut Registry, record: &Record) {
-    if let EntryPayload::Normal(entry) = &record.payload {
+fn apply(registry: &mut Registry, entry: &LogEntry) {
+    if let EntryPayload::Normal(entry) = &entry.payload {
         registry.apply(entry.entry());
         assert_invariants(registry.state());
     }
 }
 
-fn replay_hashes(mut registry: Registry, records: &[Record]) -> String {
-    let apply_and_hash = |record: &Record| {
-        apply(&mut registry, record);
-        hash_line(record, registry.state())
+fn replay_hashes(mut registry: Registry, entries: &[LogEntry]) -> String {
+    let apply_and_hash = |entry: &LogEntry| {
+        apply(&mut registry, entry);
+        hash_line(entry, registry.state())
     };
-    records.iter().map(apply_and_hash).collect()
+    entries.iter().map(apply_and_hash).collect()
 }
 
-fn hash_line(record: &Record, state: &State) -> String {
+fn hash_line(entry: &LogEntry, state: &State) -> String {
     let mut items = Vec::new();
     for item in state.items() {
         write_item(&mut items, &item);
     }
     let hash: String = Sha256::digest(items).iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{} {hash}\n", record.log_id.index())
+    format!("{} {hash}\n", entry.log_id.index())
 }
 
 fn snapshot_bytes(meta: &SnapshotMeta, state: &State) -> Vec<u8> {
@@ -179,6 +179,7 @@ fn snapshot_bytes(meta: &SnapshotMeta, state: &State) -> Vec<u8> {
 
 fn membership() -> Membership {
     let address = |name: &str| NodeAddress {
+        node_id: 0,
         name: name.into(),
         peer_address: format!("{name}:7500"),
         client_address: format!("{name}:7400"),
@@ -304,9 +305,9 @@ fn change_settings() -> WriteRequest {
     })
 }
 
-/// Returns entries with every command, every outcome and every rejection. Each entry has a time in seconds.
+/// Returns batches of writes that cover every command, outcome and rejection, each with its lease time in seconds.
 #[rustfmt::skip] // one entry per line is easier to read
-fn entries() -> Vec<(u64, Vec<WriteRequest>)> {
+fn batches() -> Vec<(u64, Vec<WriteRequest>)> {
     let lease = Hold::OwnLease(v1::OwnLease { ttl: ttl(2_500) });
     let (shared, permanent) = (Hold::LeaseId, Hold::Permanent(true));
     let chosen_id = LeaseId::FIRST_CALLER_CHOSEN.as_i64() + 5;
@@ -336,10 +337,10 @@ fn entries() -> Vec<(u64, Vec<WriteRequest>)> {
     ]
 }
 
-fn records() -> Vec<Record> {
+fn entries() -> Vec<LogEntry> {
     let mut payloads = vec![EntryPayload::Membership(membership()), EntryPayload::Blank];
     let mut number = 0_u8;
-    for (seconds, commands) in entries() {
+    for (seconds, commands) in batches() {
         let writes = commands.into_iter().map(|request| {
             number += 1;
             let command = internal::Command {
@@ -352,11 +353,11 @@ fn records() -> Vec<Record> {
         let (stamp, wall_ms) = (LeaseTime(seconds * 1_000_000_000), 1_750_000_000_123 + seconds * 1_000);
         let renewals = vec![LeaseId(1), LeaseId(LeaseId::FIRST_CALLER_CHOSEN.0 + 5)];
         let proposal = Proposal::new(stamp, wall_ms, renewals, writes.collect());
-        payloads.push(EntryPayload::Normal(LogEntry::new(proposal)));
+        payloads.push(EntryPayload::Normal(SharedEntry::new(proposal)));
     }
     (0..)
         .zip(payloads)
-        .map(|(index, payload)| Record::new(log_id(3, index), payload))
+        .map(|(index, payload)| LogEntry::new(log_id(3, index), payload))
         .collect()
 }
 
@@ -425,8 +426,8 @@ fn recording_has_every_field() {
         collect_used_fields(&DynamicMessage::decode(message(name), bytes).unwrap(), &mut used);
     };
     let mut registry = Registry::new();
-    for record in records() {
-        let bytes = codec::record_to_bytes(&record);
+    for entry in entries() {
+        let bytes = codec::entry_to_bytes(&entry);
         collect_fields("LogRecord", &bytes);
         if let Some(internal::log_record::Payload::Entry(entry)) = internal::LogRecord::decode(bytes).unwrap().payload {
             entry
@@ -434,15 +435,15 @@ fn recording_has_every_field() {
                 .iter()
                 .for_each(|command| collect_fields("Command", command));
         }
-        apply(&mut registry, &record);
+        apply(&mut registry, &entry);
         for item in registry.state().items() {
             collect_fields("SnapshotItem", &item_to_proto(&item).encode_to_vec());
         }
         let meta = SnapshotMeta {
-            last_log_id: Some(record.log_id),
-            last_membership: StoredMembership::new(Some(record.log_id), membership()),
+            last_log_id: Some(entry.log_id),
+            last_membership: StoredMembership::new(Some(entry.log_id), membership()),
         };
-        collect_fields("SnapshotMeta", &codec::meta_to_proto(&meta, "id").encode_to_vec());
+        collect_fields("SnapshotMeta", &codec::meta_to_proto(&meta).encode_to_vec());
     }
     let missing: Vec<_> = declared
         .difference(&used)
@@ -450,5 +451,5 @@ fn recording_has_every_field() {
         // The log contains a hash of the request id instead.
         .filter(|field| !field.ends_with("Request.request_id"))
         .collect();
-    assert!(missing.is_empty(), "add these fields to `entries`: {missing:#?}");
+    assert!(missing.is_empty(), "add these fields to `batches`: {missing:#?}");
 }

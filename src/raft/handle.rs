@@ -2,16 +2,15 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt as _, future::BoxFuture};
+use futures_util::FutureExt as _;
 use openraft::{
     Instant as _,
     async_runtime::watch::WatchReceiver as _,
-    errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftError},
+    errors::{ClientWriteError, ForwardReason, ForwardToLeader, InitializeError, RaftError},
     raft::ClientWriteResult,
 };
 use parking_lot::Mutex;
 use tokio::{
-    runtime::Handle,
     sync::{Notify, Semaphore, mpsc, oneshot, watch},
     time::Instant,
 };
@@ -21,36 +20,31 @@ use tokio_util::{
 };
 
 use super::{
-    Core, DiskSpace,
-    apply_progress::{ApplyProgress, SNAPSHOT_NO_SPACE_BACKOFF, StateAt},
+    Core, DiskSpace, Metrics, ProposeError, ReadIndexError, StartError,
+    apply_progress::ApplyProgress,
     codec,
     disk_space::{self, Disks},
-    error::{InitializeError, ProposeError, ReadIndexError, StartError},
     failover::{self, LeaderContact},
-    fatal::Fatal,
     leadership::{self, Leadership},
     log::Log,
-    network::ConnectionFactory,
+    network::Network,
     options::{self, RaftOptions},
     quarantine::Acknowledgements,
-    read_index::{self, ReadIndexes, is_quorum},
-    snapshot::{self, SNAPSHOT_HEADROOM_BYTES},
+    read_index::{self, is_quorum},
+    snapshot,
     state_machine::StateMachine,
-    status::{RaftStatus, Role, role_of, status_of},
-    types::{CommittedLeader, LogEntry, NodeAddress, ProposalResponder, TypeConfig},
+    status::{RaftStatus, Role, status_of},
+    types::{CommittedLeader, SharedEntry, TypeConfig},
 };
 use crate::{
-    blocking,
-    model::{LeaseTime, LogIndex, Member, NodeId, Revision, Term},
+    model::{LeaseTime, LogIndex, Member, NodeId, Term},
     peer::Peers,
     registry::{Applied, State},
-    storage::{LogStorage, SnapshotStore},
+    storage::{LogStorage, Marker, SnapshotStore},
     watch::Hub,
     wire::log::Proposal,
 };
 
-/// The delay between attempts to trigger a snapshot.
-const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The interval at which the peers' acknowledgements are stored.
 const ACK_STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a leadership transfer checks whether it is complete.
@@ -60,31 +54,42 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to Raft; cheap to clone. Raft stops when the last clone is dropped or [`Raft::shutdown`] is called.
 #[derive(Clone)]
-pub struct Raft(pub(super) Arc<Inner>);
+pub struct Raft {
+    pub(super) shared: Arc<Shared>,
+    /// The background tasks. They aren't part of [`Shared`], where they would keep themselves alive.
+    tasks: Arc<Mutex<Vec<AbortOnDropHandle<()>>>>,
+}
 
-pub(super) struct Inner {
+/// The state shared by the handles, the background tasks and the RPC handlers.
+pub(super) struct Shared {
     pub(super) node_id: NodeId,
+    pub(super) options: RaftOptions,
     pub(super) core: Core,
     pub(super) log: Log,
     pub(super) snapshots: SnapshotStore,
-    pub(super) leader_contact: Arc<LeaderContact>,
+    pub(super) peers: Arc<Peers>,
+    pub(super) acknowledgements: Arc<Acknowledgements>,
+    pub(super) leader_contact: LeaderContact,
     /// Ensures that the node receives one snapshot at a time.
     pub(super) snapshot_semaphore: Semaphore,
     /// Notified when this node or another member has started.
-    pub(super) member_started: Arc<Notify>,
-    pub(super) runtime: Handle,
+    pub(super) member_started: Notify,
     /// Cancelled when the node stops serving other nodes.
     pub(super) stopping: CancellationToken,
     /// The tasks, calls and append streams that send messages to openraft's core. A shutdown waits for them.
     pub(super) core_tasks: TaskTracker,
     pub(super) hub: Arc<Hub>,
     pub(super) disks: Arc<Disks>,
-    progress: Arc<ApplyProgress>,
-    read_sender: mpsc::Sender<read_index::ReadIndexSender>,
-    read_indexes: ReadIndexes,
-    leadership: watch::Receiver<Leadership>,
-    format: u32,
-    tasks: Mutex<Vec<AbortOnDropHandle<()>>>,
+    pub(super) progress: Arc<ApplyProgress>,
+    pub(super) read_sender: mpsc::Sender<read_index::ReadIndexSender>,
+    pub(super) leadership: watch::Receiver<Leadership>,
+}
+
+impl Shared {
+    /// Calls `read` with openraft's current metrics. It must be quick, because it blocks the core from updating them.
+    pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
+        read(&self.core.metrics().borrow_watched())
+    }
 }
 
 /// An entry that has been committed and applied.
@@ -111,7 +116,6 @@ impl Raft {
         task.await.map_err(|_| StartError::ShuttingDown)?
     }
 
-    #[allow(clippy::too_many_lines, reason = "wires up the components in dependency order")]
     async fn start_on_runtime(
         options: RaftOptions,
         log: Arc<dyn LogStorage>,
@@ -121,136 +125,105 @@ impl Raft {
     ) -> Result<Self, StartError> {
         let node_id = options.identity.node_id;
         peers.set_identity(options.identity.cluster_id, node_id);
-        let fatal = options.fatal.clone();
-        let log = Log::new(log, fatal.clone());
+        let log = Log::new(log, options.fatal.clone());
         let progress = Arc::new(ApplyProgress::new(options.snapshot_after_bytes));
-        let acknowledgements = Arc::new(load_acknowledgements(&log)?);
-        let state_machine = StateMachine::new(
-            Arc::clone(&hub),
-            snapshots.clone(),
-            log.clone(),
-            Arc::clone(&progress),
-            options.format,
-        );
-        let disks = Arc::new(Disks::new(options.timings.liveness_timeout()));
-        let network = ConnectionFactory {
+        let acknowledgements = Acknowledgements::from_bytes(&log.marker(Marker::Acknowledged).unwrap_or_default());
+        let network = Network {
             node_id,
-            peers: Arc::clone(&peers),
-            acknowledgements: Arc::clone(&acknowledgements),
-            disks: Arc::clone(&disks),
+            peers,
+            acknowledgements: Arc::new(acknowledgements.map_err(|error| StartError::Restore(error.to_string()))?),
+            disks: Arc::new(Disks::new(options.timings.liveness_timeout())),
         };
-        let core = Core::new(
-            node_id.0,
-            options::config(&options)?,
-            network,
-            log.clone(),
-            state_machine,
-        )
-        .await;
-        let core = core.map_err(|error| restore_error(&fatal, &error))?;
+        let (config, format) = (options::config(&options)?, options.format);
+        let state_machine = StateMachine::new(hub.clone(), snapshots.clone(), log.clone(), progress.clone(), format);
+        let core = Core::new(node_id.0, config, network.clone(), log.clone(), state_machine).await;
+        let core = core.map_err(|error| match options.fatal.reason() {
+            Some(reason) => StartError::Fatal(reason),
+            None => StartError::Restore(error.to_string()),
+        })?;
         wait_for_members(&core).await?;
 
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let (leader_contact, disconnects) = LeaderContact::new();
-        let leader_contact = Arc::new(leader_contact);
         let (read_sender, read_receiver) = mpsc::channel(read_index::QUEUE_CAPACITY);
-        let read_indexes = ReadIndexes {
+        let shared = Arc::new(Shared {
             node_id,
-            core: core.clone(),
-            log: log.clone(),
-            peers: Arc::clone(&peers),
-            acknowledgements: Arc::clone(&acknowledgements),
-            term_start: progress.term_start(),
-        };
-        let member_started = Arc::new(Notify::new());
-        let (stopping, core_tasks) = (CancellationToken::new(), TaskTracker::new());
-        let spawn_cancellable =
-            |task: BoxFuture<'static, ()>| core_tasks.spawn(stopping.clone().run_until_cancelled_owned(task).map(drop));
-        let timings = options.timings;
-        let tasks = [
-            failover::handle_started_members(core.clone(), leadership.clone(), member_started.clone(), timings).boxed(),
-            failover::handle_closed_connections(core.clone(), leader_contact.clone(), disconnects, timings).boxed(),
-            take_snapshots(core.clone(), progress.clone(), snapshots.clone(), hub.clone()).boxed(),
-            disk_space::handle_low_space(core.clone(), disks.clone(), progress.clone()).boxed(),
-            read_indexes.clone().run(read_receiver).boxed(),
-            store_acknowledgements(log.clone(), acknowledgements).boxed(),
-        ];
-        let mut tasks = Vec::from(tasks.map(spawn_cancellable));
-        // This task outlives the core, to report why the core has stopped.
-        tasks.push(tokio::spawn(leadership::track(
-            core.clone(),
-            progress.clone(),
-            peers,
-            leadership_sender,
-            fatal,
-            (leader_contact.clone(), timings),
-        )));
-        Ok(Self(Arc::new(Inner {
-            node_id,
+            options,
             core,
             log,
             snapshots,
+            peers: network.peers,
+            acknowledgements: network.acknowledgements,
             leader_contact,
             snapshot_semaphore: Semaphore::new(1),
-            member_started,
-            runtime: options.runtime,
-            stopping,
-            core_tasks,
+            member_started: Notify::new(),
+            stopping: CancellationToken::new(),
+            core_tasks: TaskTracker::new(),
             hub,
-            disks,
+            disks: network.disks,
             progress,
             read_sender,
-            read_indexes,
             leadership,
-            format: options.format,
-            tasks: Mutex::new(tasks.into_iter().map(AbortOnDropHandle::new).collect()),
-        })))
+        });
+        let tasks = [
+            failover::handle_started_members(shared.clone()).boxed(),
+            failover::handle_closed_connections(shared.clone(), disconnects).boxed(),
+            snapshot::take_snapshots(shared.clone()).boxed(),
+            disk_space::handle_low_space(shared.clone()).boxed(),
+            shared.clone().serve_read_indexes(read_receiver).boxed(),
+            store_acknowledgements(shared.clone()).boxed(),
+        ];
+        let tasks = tasks.map(|task| shared.stopping.clone().run_until_cancelled_owned(task).map(drop));
+        let mut tasks = Vec::from(tasks.map(|task| shared.core_tasks.spawn(task)));
+        // This task outlives the core, to report why the core has stopped.
+        tasks.push(tokio::spawn(leadership::track(shared.clone(), leadership_sender)));
+        let tasks = Arc::new(Mutex::new(tasks.into_iter().map(AbortOnDropHandle::new).collect()));
+        Ok(Self { shared, tasks })
     }
 
-    /// Creates the log with the cluster's initial configuration, and requests an election. Must be called on one node
-    /// only, and only once. Callers may ignore `AlreadyInitialized`.
-    pub async fn initialize(&self, members: &[Member]) -> Result<(), InitializeError> {
-        use openraft::errors::InitializeError as OpenraftError;
-        let nodes: BTreeMap<u64, NodeAddress> = members
-            .iter()
-            .map(|member| (member.node_id.0, codec::address_of(member)))
-            .collect();
-        self.0.core.initialize(nodes).await.map_err(|error| match error {
-            RaftError::APIError(OpenraftError::NotAllowed(_)) => InitializeError::AlreadyInitialized,
-            RaftError::APIError(OpenraftError::NotInMembers(error)) => InitializeError::Members(error.to_string()),
-            RaftError::Fatal(_) => InitializeError::ShuttingDown,
-        })?;
-        self.elect_if_no_leader();
+    /// Writes the cluster's initial configuration to the log and requests an election. Must be called on one node only.
+    /// It is a no-op if the log is already initialized, so it can be retried after a crash.
+    pub async fn initialize(&self, members: &[Member]) -> Result<(), StartError> {
+        let node = |member: &Member| (member.node_id.0, codec::address_of(member));
+        let nodes: BTreeMap<_, _> = members.iter().map(node).collect();
+        match self.shared.core.initialize(nodes).await {
+            Ok(()) => self.elect_if_no_leader(),
+            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+            Err(RaftError::APIError(error)) => return Err(StartError::Members(error.to_string())),
+            Err(RaftError::Fatal(_)) => return Err(StartError::ShuttingDown),
+        }
         Ok(())
+    }
+
+    /// Requests elections early while there is no leader. Call this after a member has started.
+    pub fn elect_if_no_leader(&self) {
+        self.shared.member_started.notify_one();
     }
 
     /// Returns a receiver for the current leadership.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.0.leadership.clone()
+        self.shared.leadership.clone()
     }
 
-    /// Proposes an entry for a term that this node is the leader. The entry is enqueued before this method returns, so
-    /// entries are appended in call order. Dropping the future doesn't cancel the proposal.
+    /// Proposes an entry as the leader of `term`. The entry is enqueued before this method returns, so entries are
+    /// appended in call order. Dropping the future doesn't cancel the proposal.
+    ///
+    /// openraft then appends the entry to the [`Log`] and replicates it through the [`Network`], in parallel.
     pub fn propose(
         &self,
         term: Term,
         proposal: Proposal,
     ) -> impl Future<Output = Result<Committed, ProposeError>> + Send + use<> {
-        let (responder, receiver) = ProposalResponder::new();
-        let write = self
-            .0
-            .core
-            .write(LogEntry::new(proposal))
-            .with_leader(CommittedLeader::new(term.0))
-            .responder(responder);
+        let (responder, receiver) = oneshot::channel();
+        let write = self.shared.core.write(SharedEntry::new(proposal));
+        let write = write.with_leader(CommittedLeader::new(term.0)).responder(responder);
         // A single poll enqueues the entry, or has no effect if the core's queue is full. Without
         // `unconstrained`, tokio's cooperative scheduling could look like a full queue.
-        let enqueue_result = tokio::task::unconstrained(write.into_future()).now_or_never();
-        let enqueue_result = match enqueue_result {
+        let enqueue_result = match tokio::task::unconstrained(write.into_future()).now_or_never() {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => Err(ProposeError::ShuttingDown),
-            None if self.is_stopped() => Err(ProposeError::ShuttingDown),
+            None if self.shared.metrics(|metrics| metrics.running_state.is_err()) => Err(ProposeError::ShuttingDown),
             None => Err(ProposeError::NoQuorum),
         };
         async move {
@@ -260,59 +233,22 @@ impl Raft {
         }
     }
 
-    /// Returns the read index for reads that arrived before this call. Fails unless a quorum of voters has confirmed
-    /// since then that this node is the leader.
-    pub async fn read_index(&self) -> Result<LogIndex, ReadIndexError> {
-        let (sender, receiver) = oneshot::channel();
-        if self.0.read_sender.send(sender).await.is_err() {
-            return Err(ReadIndexError::ShuttingDown);
-        }
-        receiver.await.unwrap_or(Err(ReadIndexError::ShuttingDown))
-    }
-
-    /// Returns this node's last log index if its latest vote is for `leader` in `term`, which confirms that leadership.
-    #[must_use]
-    pub fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
-        if self.0.stopping.is_cancelled() {
-            return None;
-        }
-        self.0.read_indexes.confirm_leader(term, leader)
-    }
-
-    /// Returns the read index for reads on a follower. The follower has confirmed this leader of `term` since the reads
-    /// arrived, and reported `last` as its last log index. Asks other voters only if these two nodes aren't a quorum.
-    pub async fn read_index_for(
-        &self,
-        follower: NodeId,
-        term: Term,
-        last: LogIndex,
-    ) -> Result<LogIndex, ReadIndexError> {
-        let _guard = self.0.core_tasks.token();
-        if self.0.stopping.is_cancelled() {
-            return Err(ReadIndexError::ShuttingDown);
-        }
-        match self.0.read_indexes.confirm_with_follower(term, follower, last).await? {
-            Some(index) => Ok(index),
-            None => self.read_index().await,
-        }
-    }
-
     /// Returns the time at which this leader *sent* the last message that a quorum has acknowledged. The result may be
     /// too early, but never too late. Returns `None` if this node isn't the leader.
     #[must_use]
     pub fn last_quorum_ack(&self) -> Option<Instant> {
         // A leader that can't store its own proposals must not act as if a quorum had acknowledged them.
-        if self.0.disks.local() == DiskSpace::Exhausted {
+        if self.shared.disks.local() == DiskSpace::Exhausted {
             return None;
         }
         // Read the clock before the metrics, so that the result can only be too early.
         let now = Instant::now();
-        let metrics = self.0.core.metrics();
+        let metrics = self.shared.core.metrics();
         let metrics = metrics.borrow_watched();
-        if role_of(&metrics) != Role::Leader {
+        if !metrics.state.is_leader() {
             return None;
         }
-        let is_sole_voter = metrics.membership_config.voter_ids().eq([self.0.node_id.0]);
+        let is_sole_voter = metrics.membership_config.voter_ids().eq([self.shared.node_id.0]);
         if is_sole_voter {
             return Some(now);
         }
@@ -322,44 +258,44 @@ impl Raft {
     /// Returns how much space this node's disk has.
     #[must_use]
     pub fn disk_space(&self) -> DiskSpace {
-        self.0.disks.local()
+        self.shared.disks.local()
     }
 
     /// Sets how much space this node's disk has. Must be called whenever that changes.
     pub fn set_disk_space(&self, space: DiskSpace) {
-        self.0.disks.set_local(space);
+        self.shared.disks.set_local(space);
     }
 
     /// Returns an approximate upper bound on the size of the next snapshot.
     #[must_use]
     pub fn next_snapshot_bytes(&self) -> u64 {
-        self.0.progress.next_snapshot_bytes()
+        self.shared.progress.next_snapshot_bytes()
     }
 
-    /// Returns whether a quorum of the voters reports free disk space. Only meaningful on the leader.
+    /// Returns true if a quorum of the voters reports free disk space. Only meaningful on the leader.
     #[must_use]
     pub fn quorum_has_space(&self) -> bool {
-        let disks = &self.0.disks;
-        let metrics = self.0.core.metrics();
+        let disks = &self.shared.disks;
+        let metrics = self.shared.core.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let voters_with_space = disks.voters_with_space(self.0.node_id, membership.voter_ids());
+        let voters_with_space = disks.voters_with_space(self.shared.node_id, membership.voter_ids());
         voters_with_space.is_none_or(|voters_with_space| is_quorum(membership, &voters_with_space))
     }
 
     /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. Without leases,
-    /// returns the time at which the remembered request ids expire, if they use enough space to be worth freeing.
+    /// returns the time at which the deduplication table expires, if it is large enough to be worth freeing.
     #[must_use]
     pub fn next_deadline(&self) -> Option<LeaseTime> {
-        self.0.progress.next_deadline()
+        self.shared.progress.next_deadline()
     }
 
     /// Returns this node's view of its Raft state, with or without a quorum.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
-        let mut status = status_of(&self.0.core.metrics().borrow_watched());
-        let leadership = self.0.leadership.borrow();
-        // The metrics may still report the former leader: see `leadership::publish_if_changed`.
+        let mut status = self.shared.metrics(status_of);
+        let leadership = self.shared.leadership.borrow();
+        // The metrics may still report the former leader: see `leadership::current_leadership`.
         if leadership.term > status.term {
             (status.term, status.leader) = (leadership.term, leadership.leader);
             if status.role == Role::Leader {
@@ -372,7 +308,8 @@ impl Raft {
     /// Returns the members according to the latest configuration in this node's log.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        codec::members_of(self.0.core.metrics().borrow_watched().membership_config.membership())
+        self.shared
+            .metrics(|metrics| codec::members_of(metrics.membership_config.membership()))
     }
 
     /// Waits until this node has applied the entry at `index`, and returns the state at exactly that index. Returns
@@ -380,30 +317,24 @@ impl Raft {
     /// waiting.
     pub async fn state_at(&self, index: LogIndex) -> Option<State> {
         let view = || {
-            let view = self.0.hub.view();
+            let view = self.shared.hub.view();
             (view.applied, view.state.clone())
         };
-        match self.0.progress.state_at(index, view) {
-            StateAt::Ready(state) => state.map(|state| *state),
-            StateAt::Pending(state) => state.await.ok(),
-        }
+        self.shared.progress.state_at(index, view)?.await.ok()
     }
 
     /// Transfers leadership to the best successor, if this node is the leader and another voter responds. Returns
-    /// whether another node is the leader within `timeout`.
+    /// true if another node becomes the leader within `timeout`.
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
-        let Some(target) = leadership::successor(&self.0.core, &self.0.disks) else {
+        let Some(target) = leadership::successor(&self.shared) else {
             return false;
         };
-        if self.0.core.trigger().transfer_leader(target).await.is_err() {
+        if self.shared.core.trigger().transfer_leader(target).await.is_err() {
             return false;
         }
+        let has_new_leader = |metrics: &Metrics| metrics.current_leader.is_some_and(|leader| leader != metrics.id);
         let wait_for_new_leader = async {
-            loop {
-                let leader = self.0.core.metrics().borrow_watched().current_leader;
-                if leader.is_some_and(|leader| leader != self.0.node_id.0) {
-                    return;
-                }
+            while !self.shared.metrics(has_new_leader) {
                 tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
             }
         };
@@ -413,36 +344,31 @@ impl Raft {
     /// Returns a receiver for the error after which the process must exit. See [`RaftOptions::fatal`].
     #[must_use]
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {
-        self.0.log.fatal.subscribe()
+        self.shared.log.fatal.subscribe()
     }
 
     /// Returns the newest format that this node supports.
     #[must_use]
     pub fn newest_format(&self) -> u32 {
-        self.0.format
+        self.shared.options.format
     }
 
     /// Stops Raft and waits until all of its tasks have exited. Proposals that have no result by then fail with
     /// [`ProposeError::Unknown`]. The caller must close the log.
     pub async fn shutdown(&self) {
         // Stop the core's users first: openraft logs an error if a message arrives after its core has stopped.
-        self.0.stopping.cancel();
-        self.0.core_tasks.close();
+        self.shared.stopping.cancel();
+        self.shared.core_tasks.close();
         // A timeout is harmless: at worst, openraft logs that error.
-        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.0.core_tasks.wait()).await;
-        if self.0.core.shutdown().await.is_err() {
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.shared.core_tasks.wait()).await;
+        if self.shared.core.shutdown().await.is_err() {
             tracing::warn!("raft did not shut down cleanly");
         }
-        let tasks = std::mem::take(&mut *self.0.tasks.lock());
+        let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             task.abort();
-            // The task has either finished or been aborted.
             let _ = task.await;
         }
-    }
-
-    fn is_stopped(&self) -> bool {
-        self.0.core.metrics().borrow_watched().running_state.is_err()
     }
 }
 
@@ -465,13 +391,6 @@ fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<Committ
     }
 }
 
-fn restore_error(fatal: &Fatal, error: &impl ToString) -> StartError {
-    match fatal.reason() {
-        Some(reason) => StartError::Fatal(reason),
-        None => StartError::Restore(error.to_string()),
-    }
-}
-
 /// Waits until openraft's metrics reflect the membership in the log, because [`Raft::members`] reads the metrics.
 async fn wait_for_members(core: &Core) -> Result<(), StartError> {
     let membership_log_id = core
@@ -485,73 +404,12 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Starts a snapshot whenever one is needed, unless the disk lacks the space for it. openraft ignores requests while it
-/// builds a snapshot, so this task repeats the request as long as a snapshot is needed.
-async fn take_snapshots(core: Core, progress: Arc<ApplyProgress>, snapshots: SnapshotStore, hub: Arc<Hub>) {
-    let mut deferred = false;
-    let mut size_cache = None;
-    loop {
-        progress.snapshot_due().await;
-        let estimated_bytes = progress.next_snapshot_bytes();
-        let (store, hub) = (snapshots.clone(), Arc::clone(&hub));
-        let task = blocking::run(move || {
-            let shortage = space_shortage(&store, estimated_bytes, &hub.view().state, &mut size_cache);
-            (shortage, size_cache)
-        });
-        let Ok((shortage, updated_cache)) = task.await else {
-            return;
-        };
-        size_cache = updated_cache;
-        if let Some((free_bytes, needed_bytes)) = shortage {
-            if !std::mem::replace(&mut deferred, true) {
-                tracing::warn!(free_bytes, needed_bytes, "snapshot deferred: not enough disk space");
-            }
-            tokio::time::sleep(SNAPSHOT_NO_SPACE_BACKOFF).await;
-            continue;
-        }
-        deferred = false;
-        if core.trigger().snapshot().await.is_err() {
-            return;
-        }
-        tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
-    }
-}
-
-/// Returns the free and the needed bytes if the disk has no space for a snapshot of `state`. Performs blocking I/O.
-///
-/// `estimated_bytes` is an upper bound of the snapshot's size. `size_cache` caches the real size, because encoding a
-/// large state takes seconds.
-fn space_shortage(
-    store: &SnapshotStore,
-    estimated_bytes: u64,
-    state: &State,
-    size_cache: &mut Option<((Revision, u64), u64)>,
-) -> Option<(u64, u64)> {
-    let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    store.shortage(needed)?;
-    // After many removals, the state is much smaller than the last snapshot.
-    // It also shrinks without a new revision when remembered request ids expire.
-    let cache_key = (state.revision(), state.remembered_bytes() >> 20);
-    let cached = size_cache.filter(|(key, _)| *key == cache_key);
-    let (_, bytes) = *size_cache.insert(cached.unwrap_or_else(|| (cache_key, snapshot::encoded_bytes(state))));
-    let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
-    store.shortage(needed).map(|free| (free, needed))
-}
-
-fn load_acknowledgements(log: &Log) -> Result<Acknowledgements, StartError> {
-    let stored = log.stored_acknowledgements();
-    let result = stored.map_or_else(
-        || Ok(Acknowledgements::default()),
-        |bytes| Acknowledgements::from_bytes(&bytes),
-    );
-    result.map_err(|error| StartError::Restore(error.to_string()))
-}
-
-async fn store_acknowledgements(log: Log, acknowledgements: Arc<Acknowledgements>) {
+/// Periodically stores the peers' acknowledgements. They become durable with the next write that is synced.
+async fn store_acknowledgements(raft: Arc<Shared>) {
     loop {
         tokio::time::sleep(ACK_STORE_INTERVAL).await;
-        if let Some(bytes) = acknowledgements.encode_if_changed() {
-            log.store_acknowledgements(bytes);
+        if let Some(bytes) = raft.acknowledgements.encode_if_changed() {
+            raft.log.store.set_marker(Marker::Acknowledged, bytes, None);
         }
     }
 }

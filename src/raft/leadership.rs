@@ -1,23 +1,12 @@
 //! Tracks which node leads in which term, and publishes it to the other modules.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 use tokio::sync::watch;
 
-use super::{
-    Core, Role, Timings,
-    apply_progress::ApplyProgress,
-    codec,
-    disk_space::{DiskSpace, Disks},
-    failover::{Leader, LeaderContact},
-    fatal::Fatal,
-    status::role_of,
-};
-use crate::{
-    model::{LeaseTime, Member, NodeId, Term},
-    peer::Peers,
-};
+use super::{DiskSpace, Metrics, codec, handle::Shared};
+use crate::model::{LeaseTime, Member, NodeId, Term};
 
 /// The maximum lag, in log entries, of a voter that can take over the leadership immediately.
 const SUCCESSOR_LAG_MAX: u64 = 1_000;
@@ -36,7 +25,7 @@ pub struct Leadership {
     pub lead: Option<Lead>,
 }
 
-/// A term that this node is the leader.
+/// A term in which this node is the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lead {
     /// The term.
@@ -47,38 +36,24 @@ pub struct Lead {
 
 /// Publishes the leadership, and updates the peers' addresses from the configuration. When openraft stops, it publishes
 /// that there is no leader, and returns.
-pub(super) async fn track(
-    core: Core,
-    progress: Arc<ApplyProgress>,
-    peers: std::sync::Arc<Peers>,
-    leadership: watch::Sender<Leadership>,
-    fatal: Fatal,
-    (leader_contact, timings): (Arc<LeaderContact>, Timings),
-) {
-    // openraft keeps reporting an unresponsive leader until another one is elected. Callers that wait for a leader, or
-    // forward requests to it, must not rely on a dead one.
-    let is_alive = |term: Term, leader: NodeId| leader_contact.is_recent(term.0, leader.0, timings.liveness_timeout());
-    let last_leader = || leader_contact.last().map(|(leader, _)| leader);
-    let mut ticks = tokio::time::interval(timings.heartbeat);
+pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadership>) {
+    let mut ticks = tokio::time::interval(raft.options.timings.heartbeat);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut server_metrics = core.server_metrics();
-    let mut full_metrics = core.metrics();
-    let mut term_start = progress.term_start();
+    let mut server_metrics = raft.core.server_metrics();
+    let mut full_metrics = raft.core.metrics();
+    let mut term_start = raft.progress.term_start.subscribe();
     let mut members = Vec::new();
     // The full metrics change on every iteration of openraft's core. Read them only when the server metrics, which
     // describe the leadership, have changed. openraft updates the full metrics last, so read them again after
     // their next change.
     let mut metrics_stale = true;
     loop {
-        publish_if_changed(
-            &mut full_metrics,
-            &term_start,
-            &leadership,
-            &peers,
-            &mut members,
-            &is_alive,
-            &last_leader,
-        );
+        let (current, current_members) = current_leadership(&raft, &full_metrics.borrow_and_update());
+        publish_if_changed(&leadership, current);
+        if !current_members.is_empty() && members != current_members {
+            raft.peers.set_members(&current_members);
+            members = current_members;
+        }
         tokio::select! {
             changed = server_metrics.changed() => match changed {
                 Ok(()) => metrics_stale = true,
@@ -87,7 +62,7 @@ pub(super) async fn track(
             _ = ticks.tick() => {}
             // Leader contact may not change the Raft metrics: after a restart, the metrics already report the
             // leader that this node last voted for.
-            () = leader_contact.new_contact() => {}
+            () = raft.leader_contact.new_contact() => {}
             changed = term_start.changed() => if changed.is_err() { break },
             changed = full_metrics.changed(), if metrics_stale => match changed {
                 Ok(()) => metrics_stale = false,
@@ -103,7 +78,7 @@ pub(super) async fn track(
     };
     if let Some(error) = error {
         tracing::error!(error = error, "raft failed");
-        fatal.report(error);
+        raft.options.fatal.report(error);
     }
     leadership.send_modify(|leadership| {
         leadership.leader = None;
@@ -112,41 +87,38 @@ pub(super) async fn track(
     });
 }
 
-/// Publishes the leadership if it has changed, and updates the peers' addresses if the configuration has changed.
-fn publish_if_changed(
-    full_metrics: &mut openraft::type_config::alias::WatchReceiverOf<super::types::TypeConfig, super::Metrics>,
-    term_start: &watch::Receiver<Option<(Term, LeaseTime)>>,
-    leadership: &watch::Sender<Leadership>,
-    peers: &Peers,
-    members: &mut Vec<Member>,
-    is_alive: &impl Fn(Term, NodeId) -> bool,
-    last_leader: &impl Fn() -> Option<Leader>,
-) {
-    let (current, current_members) = {
-        let metrics = full_metrics.borrow_and_update();
+/// Returns the leadership and the members, as this node sees them.
+fn current_leadership(raft: &Shared, metrics: &Metrics) -> (Leadership, Vec<Member>) {
+    let contact = raft.leader_contact.last();
+    let (term, leader, is_leader) = match contact {
         // While openraft waits for disk space to store its vote, the metrics still report the former leader, which may
         // be this node.
-        let successor = last_leader().filter(|leader| leader.term > metrics.current_term);
-        let term = Term(successor.map_or(metrics.current_term, |successor| successor.term));
-        let is_leader = successor.is_none() && role_of(&metrics) == Role::Leader;
-        let local_term_start = term_start
-            .borrow()
-            .filter(|(applied_term, _)| is_leader && *applied_term == term);
-        let current_members = codec::members_of(metrics.membership_config.membership());
-        let leader = successor
-            .map(|successor| successor.node_id)
-            .or(metrics.current_leader)
-            .map(NodeId)
-            .filter(|leader| is_leader || is_alive(term, *leader));
-        let leader_member = current_members.iter().find(|member| Some(member.node_id) == leader);
-        let current = Leadership {
-            term,
-            leader,
-            leader_member: leader_member.cloned().map(Arc::new),
-            lead: local_term_start.map(|(term, base)| Lead { term, base }),
-        };
-        (current, current_members)
+        Some((sender, _)) if sender.term > metrics.current_term => (sender.term, Some(sender.node_id), false),
+        _ => (metrics.current_term, metrics.current_leader, metrics.state.is_leader()),
     };
+    // openraft keeps reporting an unresponsive leader until another one is elected. Callers that wait for a leader, or
+    // forward requests to it, must not rely on a dead one.
+    let is_alive = contact.is_some_and(|(sender, at)| {
+        sender.term == term && Some(sender.node_id) == leader && at.elapsed() <= raft.options.timings.liveness_timeout()
+    });
+    let leader = leader.filter(|_| is_leader || is_alive).map(NodeId);
+    let lead = raft
+        .progress
+        .term_start
+        .borrow()
+        .map(|(term, base)| Lead { term, base });
+    let members = codec::members_of(metrics.membership_config.membership());
+    let leader_member = members.iter().find(|member| Some(member.node_id) == leader);
+    let leadership = Leadership {
+        term: Term(term),
+        leader,
+        leader_member: leader_member.cloned().map(Arc::new),
+        lead: lead.filter(|lead| is_leader && lead.term.0 == term),
+    };
+    (leadership, members)
+}
+
+fn publish_if_changed(leadership: &watch::Sender<Leadership>, current: Leadership) {
     leadership.send_if_modified(|previous| {
         let modified = *previous != current;
         if previous.leader != current.leader || previous.term != current.term {
@@ -159,29 +131,24 @@ fn publish_if_changed(
         *previous = current;
         modified
     });
-    if !current_members.is_empty() && *members != current_members {
-        peers.set_members(&current_members);
-        *members = current_members;
-    }
 }
 
 /// Returns the best voter to take over the leadership, if this node is the leader. Of the voters that respond, prefers
 /// those with disk space, and then the one with the most up-to-date log.
-pub(super) fn successor(core: &Core, disks: &Disks) -> Option<u64> {
-    let max_ack_age = Duration::from_millis(core.config().election_timeout_max);
-    let metrics = core.metrics();
+pub(super) fn successor(raft: &Shared) -> Option<u64> {
+    let metrics = raft.core.metrics();
     let metrics = metrics.borrow_watched();
     let (matched, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
     let is_responsive = |id: &u64| {
         let sent_at = heartbeats.get(id).and_then(Option::as_ref);
-        sent_at.is_some_and(|sent_at| sent_at.elapsed() <= max_ack_age)
+        sent_at.is_some_and(|sent_at| sent_at.elapsed() <= raft.options.timings.election_max)
     };
     let matched = |id: &u64| matched.get(id).copied().flatten().map_or(0, |matched| matched.index());
     let min_index = metrics.last_log_index.unwrap_or(0).saturating_sub(SUCCESSOR_LAG_MAX);
     let voters = metrics.membership_config.voter_ids();
     let others = voters.filter(|id| *id != metrics.id && is_responsive(id));
     others.max_by_key(|id| {
-        let space = disks.reported_space(*id);
+        let space = raft.disks.reported_space(*id);
         let has_space = space.is_some_and(|space| space < DiskSpace::Full);
         let can_write = space != Some(DiskSpace::Exhausted);
         (can_write, has_space && matched(id) >= min_index, matched(id))

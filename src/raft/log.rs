@@ -1,4 +1,7 @@
 //! Implements openraft's log storage on top of [`LogStorage`], which stores log entries and the vote as bytes.
+//!
+//! An entry is committed once a majority has fsynced it. openraft then reads it back and passes it to the
+//! [`state_machine`](super::state_machine).
 
 use std::{
     fmt::Debug,
@@ -8,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{Stream, future::BoxFuture};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use openraft::{
     OptionalSend, RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
@@ -21,7 +24,7 @@ use super::{
     codec::{self, CodecError},
     entry_cache::EntryCache,
     fatal::Fatal,
-    types::{LogId, Record, TypeConfig, Vote},
+    types::{LogEntry, LogId, TypeConfig, Vote},
 };
 use crate::{
     blocking,
@@ -39,9 +42,8 @@ const READ_MAX_BYTES: usize = 2 << 20;
 pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     entry_cache: Arc<Mutex<EntryCache>>,
-    /// The latest vote of this node. It is set before the vote is stored, and so before any other node can learn of it.
     latest_vote: Arc<Mutex<Option<Vote>>>,
-    /// Receives an error if a newer version wrote the log.
+    /// Used to stop the node if a newer version wrote the log.
     pub(super) fatal: Fatal,
 }
 
@@ -66,30 +68,13 @@ impl Log {
         LogIndex(self.store.bounds().1.or_else(purged).unwrap_or_default())
     }
 
-    pub(super) fn stored_acknowledgements(&self) -> Option<Bytes> {
-        self.marker(Marker::Acknowledged)
-    }
-
-    /// Stores the peers' acknowledgements with the next write that is synced.
-    pub(super) fn store_acknowledgements(&self, bytes: Bytes) {
-        self.store.set_marker(Marker::Acknowledged, bytes, None);
-    }
-
     /// Waits until all earlier writes are durable.
     pub(super) async fn sync(&self) -> io::Result<()> {
-        let (sender, receiver) = oneshot::channel();
-        self.store.append(Vec::new(), send_result(sender));
-        wait_until_written(receiver).await
-    }
-
-    async fn set_marker_durably(&self, marker: Marker, bytes: Bytes) -> io::Result<()> {
-        let (sender, receiver) = oneshot::channel();
-        self.store.set_marker(marker, bytes, Some(send_result(sender)));
-        wait_until_written(receiver).await
+        write_durably(|done| self.store.append(Vec::new(), done)).await
     }
 
     /// Returns a marker's value. An empty value means that the marker is unset.
-    fn marker(&self, marker: Marker) -> Option<Bytes> {
+    pub(super) fn marker(&self, marker: Marker) -> Option<Bytes> {
         self.store.marker(marker).filter(|bytes| !bytes.is_empty())
     }
 
@@ -101,63 +86,45 @@ impl Log {
         Ok(codec::optional_log_id_from_proto(id.log_id.as_ref())?)
     }
 
-    fn vote(&self) -> io::Result<Option<Vote>> {
-        let Some(bytes) = self.marker(Marker::Vote) else {
-            return Ok(None);
-        };
-        let vote = internal::Vote::decode(bytes).map_err(CodecError::from)?;
-        Ok(Some(codec::vote_from_proto(Some(&vote))?))
-    }
-
     /// Reads entries from `start` up to, but not including, `end`. Returns as many as [`READ_MAX_BYTES`] allows.
-    async fn read(&self, start: u64, end: u64) -> io::Result<Vec<Record>> {
-        if let Some(records) = self.entry_cache().read(start, end, READ_MAX_BYTES) {
-            return Ok(records);
+    async fn read(&self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
+        if let Some(entries) = self.entry_cache().read(start, end, READ_MAX_BYTES) {
+            return Ok(entries);
         }
-        match self
-            .store
-            .read_recent(start..end, READ_MAX_BYTES)
-            .map_err(io::Error::other)?
-        {
-            Some(records) => self.decode(start, records),
+        match self.store.read_recent(start..end, READ_MAX_BYTES)? {
+            Some(entries) => self.decode(start, entries),
             None => self.read_in_background(start, end).await,
         }
     }
 
     /// Starts [`Log::read`] on a blocking thread immediately. The read blocks on the disk, and decoding is about as
     /// expensive as applying.
-    fn read_in_background(&self, start: u64, end: u64) -> BoxFuture<'static, io::Result<Vec<Record>>> {
+    fn read_in_background(&self, start: u64, end: u64) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
         let log = self.clone();
-        let task = blocking::spawn(move || {
-            let records = log.store.read(start..end, READ_MAX_BYTES).map_err(io::Error::other)?;
-            log.decode(start, records)
-        });
-        Box::pin(async move { task.await.map_err(io::Error::other)? })
+        let task = blocking::spawn(move || log.decode(start, log.store.read(start..end, READ_MAX_BYTES)?));
+        Box::pin(async move { task.await? })
     }
 
     /// Decodes stored entries. They must be consecutive and begin at `start`.
-    fn decode(&self, start: u64, stored: Vec<storage::Record>) -> io::Result<Vec<Record>> {
-        let stored_indexes: Vec<u64> = stored.iter().map(|record| record.index).collect();
-        let records = codec::records_from_bytes(stored.into_iter().map(|record| record.bytes));
-        let records = records.map_err(|error| self.fatal.report_if_newer_version(error))?;
-        for ((index, stored_index), record) in (start..).zip(stored_indexes).zip(&records) {
-            if stored_index != index || record.log_id.index() != index {
-                let message = format!(
-                    "found entry {} at index {stored_index}, expected {index}",
-                    record.log_id
-                );
+    fn decode(&self, start: u64, stored: Vec<storage::Record>) -> io::Result<Vec<LogEntry>> {
+        let stored_indexes: Vec<u64> = stored.iter().map(|entry| entry.index).collect();
+        let entries = codec::entries_from_bytes(stored.into_iter().map(|entry| entry.bytes));
+        let entries = entries.map_err(|error| self.fatal.report_if_newer_version(error))?;
+        for ((index, stored_index), entry) in (start..).zip(stored_indexes).zip(&entries) {
+            let id = entry.log_id;
+            if stored_index != index || id.index() != index {
+                let message = format!("found entry {id} at index {stored_index}, expected {index}");
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
         }
-        Ok(records)
+        Ok(entries)
     }
 
     /// Returns the id of an entry, even if a newer version wrote the entry.
     async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         let store = self.store.clone();
-        let task = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES));
-        let records = task.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
-        let id = records.first().map(|record| codec::record_id(&record.bytes));
+        let entries = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES)).await??;
+        let id = entries.first().map(|entry| codec::entry_id(&entry.bytes));
         Ok(id.transpose()?)
     }
 
@@ -184,8 +151,8 @@ impl Log {
     }
 }
 
-/// Encodes a log id for a marker. `None` becomes an empty value. The id is wrapped in a message, because the encoding
-/// of the very first id is empty, too.
+/// Encodes a log id for a marker. `None` becomes an empty value. The id is wrapped in another message, because
+/// term 0, index 0 would otherwise encode to zero bytes and read back as `None`.
 fn encode_marker(id: Option<&LogId>) -> Bytes {
     let Some(id) = id else { return Bytes::new() };
     let message = internal::PeerLog {
@@ -196,12 +163,12 @@ fn encode_marker(id: Option<&LogId>) -> Bytes {
 }
 
 impl RaftLogReader<TypeConfig> for Log {
-    async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Record>>
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<LogEntry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (mut start, end) = self.clamp(&range);
-        let mut records = Vec::new();
+        let mut entries = Vec::new();
         while start < end {
             let chunk = self.read(start, end).await?;
             if chunk.is_empty() {
@@ -209,12 +176,12 @@ impl RaftLogReader<TypeConfig> for Log {
                 break;
             }
             start += chunk.len() as u64;
-            records.extend(chunk);
+            entries.extend(chunk);
         }
-        Ok(records)
+        Ok(entries)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Record>> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let (start, end) = self.clamp(&(start..end));
         if start < end {
             self.read(start, end).await
@@ -223,71 +190,45 @@ impl RaftLogReader<TypeConfig> for Log {
         }
     }
 
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Record>> + OptionalSend
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<LogEntry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         // The state machine reads all committed entries, which may be the whole log. Read them in chunks, each while
         // the previous one is being applied.
         let (start, end) = self.clamp(&range);
-        let reader = ReadAhead {
-            log: self.clone(),
-            buffer: Vec::new().into_iter(),
-            next_chunk: None,
-            next: start,
-            end,
-        };
-        futures_util::stream::try_unfold(reader, |mut reader| async move {
-            if reader.buffer.len() == 0 && reader.next < reader.end {
-                reader.buffer = reader.read_chunk().await?.into_iter();
+        let log = &*self;
+        let chunks = stream::try_unfold((start, None), move |(start, prefetch)| async move {
+            let chunk = match prefetch {
+                Some(prefetch) => prefetch.await?,
+                None if start < end => log.read(start, end).await?,
+                None => Vec::new(),
+            };
+            if chunk.is_empty() {
+                return io::Result::Ok(None);
             }
-            Ok(reader.buffer.next().map(|record| (record, reader)))
-        })
+            let next = start + chunk.len() as u64;
+            let prefetch = (next < end).then(|| log.read_in_background(next, end));
+            Ok(Some((stream::iter(chunk).map(Ok), (next, prefetch))))
+        });
+        chunks.try_flatten()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        let stored = self.vote()?;
-        let mut latest_vote = self.latest_vote.lock();
-        *latest_vote = latest_vote.or(stored);
-        Ok(stored)
-    }
-}
-
-/// Reads a range in chunks, one chunk ahead of the consumer.
-struct ReadAhead {
-    log: Log,
-    buffer: std::vec::IntoIter<Record>,
-    /// The chunk that begins at `next`, while it is being read and decoded.
-    next_chunk: Option<BoxFuture<'static, io::Result<Vec<Record>>>>,
-    next: u64,
-    end: u64,
-}
-
-impl ReadAhead {
-    /// Returns the next chunk, and starts to read the one after it.
-    async fn read_chunk(&mut self) -> io::Result<Vec<Record>> {
-        let chunk = match self.next_chunk.take() {
-            Some(prefetch) => prefetch.await?,
-            None => self.log.read(self.next, self.end).await?,
+        let Some(bytes) = self.marker(Marker::Vote) else {
+            return Ok(None);
         };
-        self.next += chunk.len() as u64;
-        if chunk.is_empty() {
-            self.end = self.next;
-        } else if self.next < self.end {
-            self.next_chunk = Some(self.log.read_in_background(self.next, self.end));
-        }
-        Ok(chunk)
+        let message = internal::Vote::decode(bytes).map_err(CodecError::from)?;
+        let vote = codec::vote_from_proto(Some(&message))?;
+        self.latest_vote.lock().get_or_insert(vote);
+        Ok(Some(vote))
     }
 }
 
-/// Returns a callback that sends the result of a write. The receiver is dropped only if the whole node stops.
-fn send_result(sender: oneshot::Sender<Result<(), StorageError>>) -> Done {
-    Box::new(move |result| {
-        let _ = sender.send(result);
-    })
-}
-
-async fn wait_until_written(receiver: oneshot::Receiver<Result<(), StorageError>>) -> io::Result<()> {
+/// Submits a write to the store and waits until it is durable.
+async fn write_durably(submit: impl FnOnce(Done)) -> io::Result<()> {
+    let (sender, receiver) = oneshot::channel();
+    submit(Box::new(move |result| drop(sender.send(result))));
     match receiver.await {
         Ok(result) => result.map_err(io::Error::other),
         Err(_) => Err(io::Error::other("the log writer has stopped")),
@@ -317,7 +258,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         *self.latest_vote.lock() = Some(*vote);
         let bytes: Bytes = codec::vote_to_proto(vote).encode_to_vec().into();
-        self.set_marker_durably(Marker::Vote, bytes).await
+        write_durably(|done| self.store.set_marker(Marker::Vote, bytes, Some(done))).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -334,36 +275,34 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Record> + OptionalSend,
+        I: IntoIterator<Item = LogEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut records, mut decoded) = (Vec::new(), Vec::new());
+        let (mut encoded, mut decoded) = (Vec::new(), Vec::new());
         for entry in entries {
-            let bytes = codec::record_to_bytes(&entry);
+            let bytes = codec::entry_to_bytes(&entry);
             decoded.push((entry.clone(), bytes.len()));
             let index = entry.log_id.index();
-            records.push(storage::Record { index, bytes });
+            encoded.push(storage::Record { index, bytes });
         }
         let done = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io::Error::other));
-        self.store.append(records, Box::new(done));
+        self.store.append(encoded, Box::new(done));
         let mut entry_cache = self.entry_cache();
-        for (record, bytes) in decoded {
-            entry_cache.push(record, bytes);
+        for (entry, bytes) in decoded {
+            entry_cache.push(entry, bytes);
         }
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |last| last.index() + 1);
-        self.store.truncate_from(from).map_err(io::Error::other)?;
+        self.store.truncate_from(from)?;
         self.entry_cache().truncate_from(from);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        self.store
-            .purge_through(log_id.index(), encode_marker(Some(&log_id)))
-            .map_err(io::Error::other)?;
+        self.store.purge_through(log_id.index(), encode_marker(Some(&log_id)))?;
         self.entry_cache().purge_through(log_id.index());
         Ok(())
     }

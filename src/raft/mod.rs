@@ -8,6 +8,13 @@
 //!                 (other nodes)                     snapshot ──► storage::SnapshotStore
 //! ```
 //!
+//! To follow a write, read these in order:
+//!
+//! 1. [`Raft::propose`] hands the entry to openraft.
+//! 2. [`network`] sends it to the followers, where [`serve`] receives it.
+//! 3. [`log`] appends it on every node.
+//! 4. [`state_machine`] applies it once it is committed, and responds to the proposer.
+//!
 //! Callers can rely on the following:
 //!
 //! - [`Raft::propose`] returns a result after the entry has been committed, applied and published on this node.
@@ -17,7 +24,7 @@
 //! - A disk failure stops openraft, and [`Raft::fatal`] reports it.
 //!
 //! The module also contains safeguards that openraft leaves to its users. A restarted leader doesn't resume its term
-//! without a vote. A node that lacks entries which it had acknowledged is quarantined, and its vote doesn't count.
+//! without a vote. A node that has lost acknowledged entries is quarantined, and its vote doesn't count.
 //!
 //! The module doesn't manage TTLs, assign lease time to entries or retry proposals.
 
@@ -44,7 +51,7 @@ mod timings;
 mod types;
 
 pub use disk_space::DiskSpace;
-pub use error::{InitializeError, ProposeError, ReadIndexError, StartError};
+pub use error::{ProposeError, ReadIndexError, StartError};
 pub use fatal::Fatal;
 pub use handle::{Committed, Raft};
 pub use leadership::{Lead, Leadership};

@@ -1,35 +1,32 @@
 //! Sends openraft's messages to other nodes through [`peer`](crate::peer). Votes and heartbeats, the log, and snapshots
-//! have separate connections, so that they don't delay each other.
+//! have separate connections, so that they don't delay each other. The receiving side is [`serve`](super::serve).
 
 use std::{
-    future::Future,
     io::{self, Read as _},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    iter,
+    sync::Arc,
     time::Duration,
 };
 
-use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use openraft::{
-    OptionalSend, RPCTypes, RaftNetworkFactory, RaftNetworkV2,
+    OptionalSend, RPCTypes, RaftNetworkFactory,
     base::{BoxFuture, BoxStream},
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable},
-    network::{Backoff, RPCOption},
+    network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-        TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, SnapshotResponse, StreamAppendError, TransferLeaderError, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::{Code, Request, Status, transport::Channel};
+use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use super::{
-    codec, commit_notice,
+    codec::{self, AppendResult, CodecError},
+    commit_notice,
     disk_space::{DiskSpace, Disks},
     quarantine::Acknowledgements,
     snapshot::SnapshotData,
@@ -39,7 +36,6 @@ use crate::{
     blocking,
     model::NodeId,
     peer::{ConnectionClass, PeerError, Peers},
-    storage::SnapshotBytes,
     wire::internal::{self, SnapshotChunk, SnapshotHead, peer_client::PeerClient, snapshot_chunk::Chunk},
 };
 
@@ -52,41 +48,67 @@ const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_QUEUE_CAPACITY: usize = 2;
 /// The delay before resending a snapshot to a node without disk space.
 const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
-/// The delays before an unreachable node is retried. The last one repeats.
-const BACKOFF: [Duration; 3] = [
-    Duration::from_millis(50),
-    Duration::from_millis(100),
-    Duration::from_millis(200),
-];
+/// The backoff for an unreachable node, in milliseconds. The last delay is used for all further retries.
+const BACKOFF_MS: [u64; 3] = [50, 100, 200];
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type VoteResult = RpcResult<VoteResponse<TypeConfig>>;
+type AppendResponses<'s> = BoxStream<'s, RpcResult<AppendResult>>;
 
-/// Creates the connections to other nodes.
-pub(super) struct ConnectionFactory {
+/// Creates the connections to other nodes, and records what their responses reveal about their logs and disks.
+#[derive(Clone)]
+pub(super) struct Network {
     pub(super) node_id: NodeId,
     pub(super) peers: Arc<Peers>,
     pub(super) acknowledgements: Arc<Acknowledgements>,
     pub(super) disks: Arc<Disks>,
 }
 
-impl ConnectionFactory {
+impl Network {
     fn connection(&self, target: u64, address: &NodeAddress, class: ConnectionClass) -> RaftConnection {
         if !address.peer_address.is_empty() {
             self.peers.set_address(NodeId(target), &address.peer_address);
         }
         RaftConnection {
-            node_id: self.node_id,
+            network: self.clone(),
             target: NodeId(target),
             class,
-            peers: Arc::clone(&self.peers),
-            acknowledgements: Arc::clone(&self.acknowledgements),
-            disks: Arc::clone(&self.disks),
         }
+    }
+
+    /// Decodes a follower's response to an append of `term`, and records its acknowledgement and disk space.
+    fn handle_append_response(
+        &self,
+        from: NodeId,
+        term: u64,
+        response: Result<internal::AppendResponse, Status>,
+    ) -> RpcResult<AppendResult> {
+        let response = response.map_err(|status| match status.code() {
+            Code::ResourceExhausted => {
+                self.disks.record(term, from, DiskSpace::Exhausted);
+                rpc_error(&status)
+            }
+            _ => NetworkError::new(&status).into(),
+        })?;
+        let space = if response.disk_full {
+            DiskSpace::Full
+        } else {
+            DiskSpace::Enough
+        };
+        self.disks.record(term, from, space);
+        let result = codec::append_response_from_proto(&response)?;
+        match &result {
+            Ok(Some(matched)) => self.acknowledgements.record_ack(from, term, *matched),
+            Err(StreamAppendError::Conflict(id)) if self.acknowledgements.report_conflict(from, term, *id) => {
+                return Err(Unreachable::from_string(format!("node {from} is quarantined")).into());
+            }
+            Ok(None) | Err(_) => {}
+        }
+        Ok(result)
     }
 }
 
-impl RaftNetworkFactory<TypeConfig> for ConnectionFactory {
+impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = RaftConnection;
 
     async fn new_client(&mut self, target: u64, node: &NodeAddress) -> RaftConnection {
@@ -104,50 +126,48 @@ impl RaftNetworkFactory<TypeConfig> for ConnectionFactory {
 
 /// A connection to one node.
 pub(super) struct RaftConnection {
-    node_id: NodeId,
+    network: Network,
     target: NodeId,
     /// The connection for appends. Votes and leadership transfers always use [`ConnectionClass::Control`].
     class: ConnectionClass,
-    peers: Arc<Peers>,
-    acknowledgements: Arc<Acknowledgements>,
-    disks: Arc<Disks>,
 }
 
 impl RaftConnection {
-    fn timeout(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
+    /// Returns a client for the node, and a request that carries this node's identity.
+    fn prepare<T>(&self, class: ConnectionClass, message: T) -> RpcResult<(PeerClient<Channel>, Request<T>)> {
+        let unreachable = |error: PeerError| Unreachable::new(&error);
+        let client = self.network.peers.client(self.target, class).map_err(unreachable)?;
+        let request = self.network.peers.request(self.target, message).map_err(unreachable)?;
+        Ok((client, request))
+    }
+
+    fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> Timeout<TypeConfig> {
         Timeout {
             action,
-            id: self.node_id.0,
+            id: self.network.node_id.0,
             target: self.target.0,
             timeout,
         }
     }
 
-    /// Returns a client for the node, and a request that carries this node's identity.
-    fn prepare<T>(
-        &self,
-        class: ConnectionClass,
-        message: T,
-    ) -> Result<(PeerClient<Channel>, Request<T>), Unreachable<TypeConfig>> {
-        let unreachable = |error: PeerError| Unreachable::new(&error);
-        let client = self.peers.client(self.target, class).map_err(unreachable)?;
-        Ok((client, self.peers.request(self.target, message).map_err(unreachable)?))
+    /// Awaits an RPC with a timeout.
+    async fn call<T, F>(&self, action: RPCTypes, timeout: Duration, rpc: F) -> RpcResult<T>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let response = tokio::time::timeout(timeout, rpc).await;
+        let response = response.map_err(|_elapsed| self.timeout_error(action, timeout))?;
+        response.map(Response::into_inner).map_err(|status| rpc_error(&status))
     }
 
-    /// Returns an error if the node is quarantined.
     fn check_quarantine(&self) -> Result<(), Unreachable<TypeConfig>> {
-        if self.acknowledgements.is_quarantined(self.target) {
+        if self.network.acknowledgements.is_quarantined(self.target) {
             return Err(Unreachable::from_string(format!("node {} is quarantined", self.target)));
         }
         Ok(())
     }
 
-    async fn request_vote(
-        &self,
-        request: VoteRequest<TypeConfig>,
-        pre_vote: bool,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
+    async fn request_vote(&self, request: VoteRequest<TypeConfig>, pre_vote: bool, option: RPCOption) -> VoteResult {
         let message = internal::VoteRequest {
             vote: Some(codec::vote_to_proto(&request.vote)),
             last_log_id: request.last_log_id.as_ref().map(codec::log_id_to_proto),
@@ -155,123 +175,62 @@ impl RaftConnection {
             leader_transfer: request.leadership_transfer,
         };
         let (mut client, message) = self.prepare(ConnectionClass::Control, message)?;
-        let committed_ack = self.acknowledgements.committed_ack(self.target);
-        let response = tokio::time::timeout(option.hard_ttl(), client.vote(message)).await;
-        let response = response.map_err(|_elapsed| self.timeout(RPCTypes::Vote, option.hard_ttl()))?;
-        let response = response.map_err(|status| rpc_error(&status))?.into_inner();
-        let last = codec::optional_log_id_from_proto(response.last_log_id.as_ref())
-            .map_err(|error| NetworkError::new(&error))?;
-        let vote = codec::vote_from_proto(response.vote.as_ref()).map_err(|error| NetworkError::new(&error))?;
+        let committed_ack = self.network.acknowledgements.committed_ack(self.target);
+        let rpc = client.vote(message);
+        let response = self.call(RPCTypes::Vote, option.hard_ttl(), rpc).await?;
+        let last = codec::optional_log_id_from_proto(response.last_log_id.as_ref())?;
+        let vote = codec::vote_from_proto(response.vote.as_ref())?;
         if !Acknowledgements::verify_voter_log(self.target, committed_ack, last) {
             return Err(Unreachable::from_string(format!("node {} lost acknowledged log entries", self.target)).into());
         }
         Ok(VoteResponse::new(vote, last, response.granted))
     }
-
-    async fn append<'s>(
-        &self,
-        mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
-    ) -> RpcResult<BoxStream<'s, AppendResult>> {
-        // After a failure, openraft delays its next request, not the next stream. So wait for the first request before
-        // connecting. Otherwise, a node that refuses connections would be retried without a delay.
-        let Some(first) = input.next().await else {
-            return Ok(Box::pin(stream::empty()));
-        };
-        let input = commit_notice::merge_notices(stream::iter([first]).chain(input));
-        self.check_quarantine()?;
-        let acks = Arc::clone(&self.acknowledgements);
-        // All requests of a stream belong to one term. Responses may arrive after that term has ended.
-        let term = Arc::new(AtomicU64::new(0));
-        let request_term = Arc::clone(&term);
-        let requests = input.map(move |request| {
-            request_term.store(request.vote.leader_id.term, Ordering::Relaxed);
-            acks.record_leadership(request.vote.leader_id.term, request.leader_commit);
-            codec::append_request_to_proto(&request)
-        });
-        let (mut client, requests) = self.prepare(self.class, requests)?;
-        let responses = tokio::time::timeout(STREAM_OPEN_TIMEOUT, client.append(requests)).await;
-        let responses = responses.map_err(|_elapsed| self.timeout(RPCTypes::AppendEntries, STREAM_OPEN_TIMEOUT))?;
-        let (acks, disks, target) = (Arc::clone(&self.acknowledgements), Arc::clone(&self.disks), self.target);
-        let responses = responses
-            .map_err(|status| rpc_error(&status))?
-            .into_inner()
-            .map(move |response| {
-                let term = term.load(Ordering::Relaxed);
-                let response = response.map_err(|status| match status.code() {
-                    Code::ResourceExhausted => {
-                        disks.record(term, target, DiskSpace::Exhausted);
-                        rpc_error(&status)
-                    }
-                    _ => NetworkError::new(&status).into(),
-                })?;
-                let space = if response.disk_full {
-                    DiskSpace::Full
-                } else {
-                    DiskSpace::Enough
-                };
-                disks.record(term, target, space);
-                let result = codec::append_response_from_proto(&response).map_err(|error| NetworkError::new(&error))?;
-                match &result {
-                    Ok(Some(matched)) => acks.record_ack(target, term, *matched),
-                    Err(StreamAppendError::Conflict(conflict)) if acks.report_conflict(target, term, *conflict) => {
-                        return Err(Unreachable::from_string(format!("node {target} is quarantined")).into());
-                    }
-                    Ok(None) | Err(_) => {}
-                }
-                Ok(result)
-            });
-        Ok(Box::pin(responses))
-    }
 }
 
-impl RaftNetworkV2<TypeConfig> for RaftConnection {
-    type SnapshotData = SnapshotData;
-
-    async fn append_entries(
-        &mut self,
-        request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
-        let call = async {
-            let mut responses = self.append(stream::iter([request])).await?;
-            responses
-                .next()
-                .await
-                .unwrap_or_else(|| Err(NetworkError::from_string("append stream closed without a response").into()))
-        };
-        let response = tokio::time::timeout(option.hard_ttl(), call).await;
-        let response = response.map_err(|_elapsed| self.timeout(RPCTypes::AppendEntries, option.hard_ttl()))?;
-        response.map(AppendEntriesResponse::from)
-    }
-
-    fn stream_append<'s, S>(
-        &'s mut self,
-        input: S,
-        _option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, AppendResult>>>
+impl NetStreamAppend<TypeConfig> for RaftConnection {
+    /// Ignores openraft's timeout, which is derived from the heartbeat interval and too short for large appends.
+    /// Keep-alive pings detect a broken connection instead.
+    fn stream_append<'s, S>(&'s mut self, mut input: S, _: RPCOption) -> BoxFuture<'s, RpcResult<AppendResponses<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // openraft's timeout isn't used. It is derived from the heartbeat interval, and large appends may take longer.
-        // Keep-alive pings detect a broken connection.
-        Box::pin(self.append(input))
+        Box::pin(async move {
+            // openraft's backoff delays the next request, not the next stream. Wait for the first request before
+            // connecting, or a node that refuses connections would be retried in a tight loop.
+            let Some(first) = input.next().await else {
+                return Ok(stream::empty().boxed());
+            };
+            self.check_quarantine()?;
+            let acks = Arc::clone(&self.network.acknowledgements);
+            // All requests of a stream belong to one term. Responses may arrive after that term has ended.
+            let term = first.vote.leader_id.term;
+            // The first append probes the follower's log, so it is never delayed.
+            let requests = stream::iter([first]).chain(commit_notice::merge_notices(input));
+            let requests = requests.map(move |request| {
+                acks.record_leadership(term, request.leader_commit);
+                codec::append_request_to_proto(&request)
+            });
+            let (mut client, requests) = self.prepare(self.class, requests)?;
+            let rpc = client.append(requests);
+            let responses = self.call(RPCTypes::AppendEntries, STREAM_OPEN_TIMEOUT, rpc).await?;
+            let handle = move |response| self.network.handle_append_response(self.target, term, response);
+            Ok(responses.map(handle).boxed())
+        })
     }
+}
 
-    async fn vote(
-        &mut self,
-        request: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
+impl NetVote<TypeConfig> for RaftConnection {
+    async fn vote(&mut self, request: VoteRequest<TypeConfig>, option: RPCOption) -> VoteResult {
         self.request_vote(request, false, option).await
     }
 
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> RpcResult<VoteResponse<TypeConfig>> {
+    async fn pre_vote(&mut self, request: VoteRequest<TypeConfig>, option: RPCOption) -> VoteResult {
         self.request_vote(request, true, option).await
     }
+}
+
+impl NetSnapshot<TypeConfig> for RaftConnection {
+    type SnapshotData = SnapshotData;
 
     async fn full_snapshot(
         &mut self,
@@ -283,94 +242,90 @@ impl RaftNetworkV2<TypeConfig> for RaftConnection {
         self.check_quarantine()?;
         let (chunks, outbound) = mpsc::channel(CHUNK_QUEUE_CAPACITY);
         let (mut client, request) = self.prepare(ConnectionClass::Snapshot, ReceiverStream::new(outbound))?;
-        // This task exits after the last chunk, or is aborted when this function returns.
         let read_task = AbortOnDropHandle::new(tokio::spawn(send_chunks(vote, snapshot, chunks)));
-        tokio::pin!(cancel);
-        tokio::select! {
-            closed = &mut cancel => Err(closed.into()),
-            response = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.install_snapshot(request)) => {
-                let response = response.map_err(|_elapsed| self.timeout(RPCTypes::InstallSnapshot, SNAPSHOT_TIMEOUT))?;
-                let response = match response {
-                    Ok(response) => response.into_inner(),
-                    Err(status) => {
-                        let cause = read_task.await.ok().and_then(Result::err);
-                        // An unreachable node is retried continuously, and its status already shows the problem.
-                        if status.code() != Code::Unavailable {
-                            tracing::warn!(node = self.target.0, %status, ?cause, "cannot send snapshot");
-                        }
-                        if status.code() == Code::ResourceExhausted {
-                            tokio::select! {
-                                closed = &mut cancel => return Err(closed.into()),
-                                () = tokio::time::sleep(SNAPSHOT_DISK_FULL_BACKOFF) => {}
-                            }
-                        }
-                        return Err(rpc_error(&status).into());
-                    }
-                };
-                let vote = codec::vote_from_proto(response.vote.as_ref());
-                Ok(SnapshotResponse::new(vote.map_err(|error| NetworkError::new(&error))?))
+        let send = async {
+            let status = match tokio::time::timeout(SNAPSHOT_TIMEOUT, client.install_snapshot(request)).await {
+                Ok(Ok(response)) => return Ok(codec::vote_from_proto(response.get_ref().vote.as_ref())?),
+                Ok(Err(status)) => status,
+                Err(_elapsed) => return Err(self.timeout_error(RPCTypes::InstallSnapshot, SNAPSHOT_TIMEOUT).into()),
+            };
+            let cause = read_task.await.ok().and_then(Result::err);
+            // Don't log every retry to an unreachable node. The cluster status already shows that it is down.
+            if status.code() != Code::Unavailable {
+                tracing::warn!(node = self.target.0, %status, ?cause, "cannot send snapshot");
             }
+            if status.code() == Code::ResourceExhausted {
+                tokio::time::sleep(SNAPSHOT_DISK_FULL_BACKOFF).await;
+            }
+            Err(rpc_error(&status))
+        };
+        tokio::select! {
+            closed = cancel => Err(closed.into()),
+            vote = send => Ok(SnapshotResponse::new(vote?)),
         }
     }
+}
 
+impl NetTransferLeader<TypeConfig> for RaftConnection {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let (mut client, message) = self.prepare(ConnectionClass::Control, codec::transfer_to_proto(&request))?;
-        let response = tokio::time::timeout(option.hard_ttl(), client.transfer_leader(message)).await;
-        let response = response.map_err(|_elapsed| self.timeout(RPCTypes::TransferLeader, option.hard_ttl()))?;
-        Ok(
-            if response.map_err(|status| rpc_error(&status))?.into_inner().accepted {
-                Ok(())
-            } else {
-                // The other node doesn't give a reason. Either its log or its vote isn't what this leader expects.
-                Err(TransferLeaderError::LogNotFlushed {
-                    expected: request.last_log_id().copied(),
-                    actual: None,
-                })
-            },
-        )
+        let rpc = client.transfer_leader(message);
+        let response = self.call(RPCTypes::TransferLeader, option.hard_ttl(), rpc).await?;
+        if response.accepted {
+            return Ok(Ok(()));
+        }
+        // The other node doesn't give a reason. Either its log or its vote isn't what this leader expects.
+        let expected = request.last_log_id().copied();
+        Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: None }))
     }
+}
 
+impl NetBackoff<TypeConfig> for RaftConnection {
     fn backoff(&self) -> Option<Backoff> {
-        let last = BACKOFF.last().copied().into_iter().cycle();
-        Some(Backoff::new(BACKOFF.into_iter().chain(last)))
+        let [.., last] = BACKOFF_MS;
+        let delays_ms = BACKOFF_MS.into_iter().chain(iter::repeat(last));
+        Some(Backoff::new(delays_ms.map(Duration::from_millis)))
     }
 }
 
 /// Sends a snapshot's header and then its file in chunks. Stops early if the receiver is dropped.
 async fn send_chunks(vote: Vote, snapshot: Snapshot, chunks: mpsc::Sender<SnapshotChunk>) -> io::Result<()> {
-    let send = |chunk: Chunk| chunks.send(SnapshotChunk { chunk: Some(chunk) });
-    let (mut file, size_bytes) = snapshot.snapshot.bytes()?;
-    let head = SnapshotHead {
-        vote: Some(codec::vote_to_proto(&vote)),
-        meta: Some(codec::meta_to_proto(&snapshot.meta, snapshot.snapshot.id())),
-        size_bytes,
+    let SnapshotData::Stored(file) = snapshot.snapshot else {
+        return Err(io::Error::other("cannot send a snapshot that is not yet installed"));
     };
-    let mut open = send(Chunk::Head(head)).await.is_ok();
-    while open {
-        let read_task = blocking::run(move || read_chunk(&mut file).map(|chunk| (file, chunk)));
-        let chunk;
-        (file, chunk) = read_task.await.map_err(io::Error::other)??;
-        if chunk.is_empty() {
+    let mut chunk = Chunk::Head(SnapshotHead {
+        vote: Some(codec::vote_to_proto(&vote)),
+        meta: Some(codec::meta_to_proto(&snapshot.meta)),
+        size_bytes: file.size_bytes,
+    });
+    let mut reader = file.bytes();
+    while chunks.send(SnapshotChunk { chunk: Some(chunk) }).await.is_ok() {
+        let mut data = Vec::with_capacity(CHUNK_BYTES);
+        let read_chunk = move || {
+            reader.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut data)?;
+            io::Result::Ok((reader, data))
+        };
+        (reader, data) = blocking::run(read_chunk).await??;
+        if data.is_empty() {
             break;
         }
-        open = send(Chunk::Data(chunk)).await.is_ok();
+        chunk = Chunk::Data(data.into());
     }
     Ok(())
 }
 
-/// Reads the next chunk of a file, which is empty at the end of the file. Performs blocking I/O.
-fn read_chunk(file: &mut SnapshotBytes) -> io::Result<Bytes> {
-    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-    file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
-    Ok(chunk.into())
+impl From<CodecError> for RPCError<TypeConfig> {
+    fn from(error: CodecError) -> Self {
+        NetworkError::new(&error).into()
+    }
 }
 
-/// Converts an error response. openraft delays further attempts only if a node is unreachable, so a node that rejects
-/// this node's calls counts as unreachable, too.
+/// Converts an error response. openraft only backs off from unreachable nodes, so a node that rejects the call is
+/// treated as unreachable, too.
 fn rpc_error(status: &Status) -> RPCError<TypeConfig> {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition | Code::ResourceExhausted => Unreachable::new(status).into(),

@@ -11,7 +11,7 @@ use crate::{storage::Identity, wire::FORMAT};
 /// The minimum number of entries to purge together. Fewer aren't worth a range deletion.
 const PURGE_BATCH: u64 = 5_000;
 /// The maximum number of entries in one append to a follower. Their size is limited too (see `log.rs`).
-const APPEND_MAX_RECORDS: u64 = 1_024;
+const APPEND_MAX_ENTRIES: u64 = 1_024;
 /// The maximum number of proposals, appends and votes that wait for openraft's core.
 const CORE_QUEUE_MAX: u64 = 4_096;
 /// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
@@ -87,7 +87,7 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: options.kept_behind_snapshot,
         purge_batch_size: PURGE_BATCH.min(options.kept_behind_snapshot / 2 + 1),
-        max_payload_entries: APPEND_MAX_RECORDS,
+        max_payload_entries: APPEND_MAX_ENTRIES,
         api_channel_size: Some(CORE_QUEUE_MAX),
         // A node that lost a part of its log must be quarantined (see `quarantine.rs`), not accepted silently.
         allow_log_reversion: Some(false),

@@ -1,7 +1,7 @@
 //! Remembers which entries other nodes have acknowledged, and quarantines nodes that have lost some of them.
 //!
-//! A node that lacks an entry which it had acknowledged has lost durable data. Entries that a quorum seemed to
-//! have may be gone. openraft only asserts in debug builds that this never happens. This module checks it:
+//! If a node loses an entry after acknowledging it, a committed entry may no longer be on a quorum. openraft only has a
+//! debug assertion for this, so this module checks it:
 //!
 //! * Within one term, a peer is *quarantined* if its log conflicts at or below the last index that it
 //!   acknowledged. Nothing is replicated to it until the leadership changes, so it can't be part of a quorum.
@@ -28,9 +28,7 @@ use crate::{
 
 /// Tracks the log entries that each peer has acknowledged, to detect peers that lost data.
 #[derive(Debug, Default)]
-pub(super) struct Acknowledgements {
-    inner: Mutex<Inner>,
-}
+pub(super) struct Acknowledgements(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -43,7 +41,6 @@ struct Inner {
     committed_acks: BTreeMap<u64, LogId>,
     /// The contents of `committed_acks` at the last call of [`Acknowledgements::encode_if_changed`].
     previous_committed_acks: BTreeMap<u64, LogId>,
-    stored: bool,
 }
 
 impl Acknowledgements {
@@ -54,25 +51,21 @@ impl Acknowledgements {
             Some(log_id_from_proto(log_id).map(|log_id| (peer.node_id, log_id)))
         });
         let committed_acks: BTreeMap<u64, LogId> = committed_acks.collect::<Result<_, _>>()?;
-        let inner = Inner {
+        Ok(Self(Mutex::new(Inner {
             previous_committed_acks: committed_acks.clone(),
             committed_acks,
-            stored: true,
             ..Inner::default()
-        };
-        Ok(Self {
-            inner: Mutex::new(inner),
-        })
+        })))
     }
 
     /// Returns the acknowledgements to store, or `None` if they haven't changed. Must be called periodically, because
     /// [`Acknowledgements::is_log_intact`] relies on the previous call.
     pub(super) fn encode_if_changed(&self) -> Option<Bytes> {
-        let mut inner = self.inner.lock();
-        inner.previous_committed_acks = inner.committed_acks.clone();
-        if std::mem::replace(&mut inner.stored, true) || inner.committed_acks.is_empty() {
+        let mut inner = self.0.lock();
+        if inner.previous_committed_acks == inner.committed_acks {
             return None;
         }
+        inner.previous_committed_acks = inner.committed_acks.clone();
         let peer = |(&node_id, log_id): (&u64, &LogId)| internal::PeerLog {
             node_id,
             log_id: Some(log_id_to_proto(log_id)),
@@ -83,7 +76,7 @@ impl Acknowledgements {
 
     /// Records that this node leads `term`, and that everything through `committed` is committed.
     pub(super) fn record_leadership(&self, term: u64, committed: Option<LogId>) {
-        let mut inner = self.inner.lock();
+        let mut inner = self.0.lock();
         if term > inner.term {
             inner.term = term;
             inner.matched.clear();
@@ -97,7 +90,7 @@ impl Acknowledgements {
     /// Late responses of earlier terms are ignored, because the acknowledged entry may have been replaced since. It
     /// would then belong to a different log than `committed`, so the two couldn't be compared.
     pub(super) fn record_ack(&self, peer: NodeId, term: u64, matched: LogId) {
-        let mut inner = self.inner.lock();
+        let mut inner = self.0.lock();
         if term != inner.term {
             return;
         }
@@ -105,20 +98,14 @@ impl Acknowledgements {
         *highest = (*highest).max(matched);
         let Some(committed) = inner.committed else { return };
         let committed_ack = matched.min(committed);
-        if inner
-            .committed_acks
-            .get(&peer.0)
-            .is_none_or(|previous| *previous < committed_ack)
-        {
-            inner.committed_acks.insert(peer.0, committed_ack);
-            inner.stored = false;
-        }
+        let highest = inner.committed_acks.entry(peer.0).or_insert(committed_ack);
+        *highest = (*highest).max(committed_ack);
     }
 
     /// Handles a log conflict that a peer reported in `term`. Quarantines the peer and returns true if it had already
     /// acknowledged the conflicting index.
     pub(super) fn report_conflict(&self, peer: NodeId, term: u64, conflict: LogId) -> bool {
-        let mut inner = self.inner.lock();
+        let mut inner = self.0.lock();
         let matched = inner.matched.get(&peer.0).filter(|_| term == inner.term);
         let last_ack = matched.max(inner.committed_acks.get(&peer.0)).copied();
         let Some(last_ack) = last_ack.filter(|ack| conflict.index() <= ack.index()) else {
@@ -136,27 +123,27 @@ impl Acknowledgements {
         true
     }
 
-    /// Returns whether a peer is quarantined, so that nothing may be replicated to it.
+    /// Returns true if a peer is quarantined, so that nothing may be replicated to it.
     pub(super) fn is_quarantined(&self, peer: NodeId) -> bool {
-        self.inner.lock().quarantined.contains(&peer.0)
+        self.0.lock().quarantined.contains(&peer.0)
     }
 
     /// Returns the last entry that a voter must still have. Must be called before requesting the vote: the response
     /// may be older than an acknowledgement that arrives before it.
     pub(super) fn committed_ack(&self, voter: NodeId) -> Option<LogId> {
-        self.inner.lock().committed_acks.get(&voter.0).copied()
+        self.0.lock().committed_acks.get(&voter.0).copied()
     }
 
     /// Returns false if a peer is quarantined, or if `last`, its reported last index, is below what it had acknowledged
     /// at the latest call of `encode_if_changed`. Newer acknowledgements are ignored, because the peer may have sent
     /// them after it reported `last`.
     pub(super) fn is_log_intact(&self, peer: NodeId, last: LogIndex) -> bool {
-        let inner = self.inner.lock();
+        let inner = self.0.lock();
         let committed_ack = inner.previous_committed_acks.get(&peer.0);
         !inner.quarantined.contains(&peer.0) && committed_ack.is_none_or(|ack| ack.index() <= last.0)
     }
 
-    /// Returns whether a voter's log still reaches `committed_ack`, which it acknowledged before the vote request.
+    /// Returns true if a voter's log still reaches `committed_ack`, which it acknowledged before the vote request.
     pub(super) fn verify_voter_log(voter: NodeId, committed_ack: Option<LogId>, last: Option<LogId>) -> bool {
         if committed_ack <= last {
             return true;
@@ -179,7 +166,7 @@ mod tests {
     const PEER: NodeId = NodeId(2);
 
     #[test]
-    fn peer_with_lost_records_is_quarantined_during_term() {
+    fn peer_with_lost_entries_is_quarantined_during_term() {
         let acks = Acknowledgements::default();
         acks.record_leadership(1, None);
         assert!(
@@ -213,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_without_acknowledged_records_are_rejected() {
+    fn votes_without_acknowledged_entries_are_rejected() {
         let acks = Acknowledgements::default();
         acks.record_leadership(2, Some(log_id(2, 4)));
         acks.record_ack(PEER, 2, log_id(2, 6));
@@ -252,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn late_acknowledgement_of_replaced_record_is_ignored() {
+    fn late_acknowledgement_of_replaced_entry_is_ignored() {
         let acks = Acknowledgements::default();
         acks.record_leadership(1, Some(log_id(1, 2)));
         // Another leader replaced the entries from index 3 on, and this node leads again.
@@ -268,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn log_may_lack_recently_acknowledged_records() {
+    fn log_may_lack_recently_acknowledged_entries() {
         let acks = Acknowledgements::default();
         acks.record_leadership(1, Some(log_id(1, 9)));
         acks.record_ack(PEER, 1, log_id(1, 5));

@@ -16,26 +16,22 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use openraft::async_runtime::watch::WatchReceiver as _;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    Core, Role,
-    error::ReadIndexError,
-    log::Log,
-    quarantine::Acknowledgements,
-    status::role_of,
+    Raft, ReadIndexError,
+    handle::Shared,
     types::{LogId, Membership, Vote},
 };
 use crate::{
     model::{LeaseTime, LogIndex, NodeId, Term},
-    peer::Peers,
     wire::internal::{ConfirmLeaderRequest, forward_request::Request, forward_response::Response},
 };
 
 /// The maximum number of calls that wait for a read index. Nodes batch their reads, so each has only a few requests in
 /// flight.
 pub(super) const QUEUE_CAPACITY: usize = 1_024;
-/// The time within which a quorum must confirm the leader. Callers may retry.
+/// The timeout for confirming the leader with a quorum. Callers may retry.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay after which the leader also asks the remaining voters to confirm its leadership.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
@@ -43,22 +39,50 @@ const HEDGE_DELAY: Duration = Duration::from_millis(20);
 /// Sends the read index to a waiting call.
 pub(super) type ReadIndexSender = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
 
-/// Determines read indexes; cheap to clone.
-#[derive(Clone)]
-pub(super) struct ReadIndexes {
-    pub(super) node_id: NodeId,
-    pub(super) core: Core,
-    pub(super) log: Log,
-    pub(super) peers: Arc<Peers>,
-    pub(super) acknowledgements: Arc<Acknowledgements>,
-    /// The latest term whose first entry was applied.
-    pub(super) term_start: watch::Receiver<Option<(Term, LeaseTime)>>,
+impl Raft {
+    /// Returns the read index for reads that arrived before this call. Fails unless a quorum of voters has confirmed
+    /// since then that this node is the leader.
+    pub async fn read_index(&self) -> Result<LogIndex, ReadIndexError> {
+        let (sender, receiver) = oneshot::channel();
+        if self.shared.read_sender.send(sender).await.is_err() {
+            return Err(ReadIndexError::ShuttingDown);
+        }
+        receiver.await.unwrap_or(Err(ReadIndexError::ShuttingDown))
+    }
+
+    /// Returns this node's last log index if its latest vote is for `leader` in `term`, which confirms that leadership.
+    #[must_use]
+    pub fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
+        let is_follower = self.shared.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0));
+        (is_follower && !self.shared.stopping.is_cancelled()).then(|| self.shared.log.last_index())
+    }
+
+    /// Returns the read index for reads on a follower. The follower has confirmed this leader of `term` since the reads
+    /// arrived, and reported `last` as its last log index. Asks other voters only if these two nodes aren't a quorum.
+    pub async fn read_index_for(
+        &self,
+        follower: NodeId,
+        term: Term,
+        last: LogIndex,
+    ) -> Result<LogIndex, ReadIndexError> {
+        let _guard = self.shared.core_tasks.token();
+        if self.shared.stopping.is_cancelled() {
+            return Err(ReadIndexError::ShuttingDown);
+        }
+        let confirmations = BTreeSet::from([self.shared.node_id.0, follower.0]);
+        if self.shared.acknowledgements.is_log_intact(follower, last)
+            && let Some(index) = self.shared.commit_index(term, confirmations).await?
+        {
+            return Ok(index);
+        }
+        self.read_index().await
+    }
 }
 
-impl ReadIndexes {
+impl Shared {
     /// Serves read index requests until the node stops. All queued requests share one confirmation round. Requests that
     /// arrive during a round wait for the next.
-    pub(super) async fn run(self, mut requests: mpsc::Receiver<ReadIndexSender>) {
+    pub(super) async fn serve_read_indexes(self: Arc<Self>, mut requests: mpsc::Receiver<ReadIndexSender>) {
         let mut slow_voters = BTreeSet::new();
         while let Some(first) = requests.recv().await {
             let mut waiters = vec![first];
@@ -73,34 +97,13 @@ impl ReadIndexes {
         }
     }
 
-    /// Returns this node's last log index if its latest vote is for `leader` in `term`, which confirms that leadership.
-    pub(super) fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
-        let is_follower = self.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0));
-        is_follower.then(|| self.log.last_index())
-    }
-
-    /// Returns the read index for reads on another node, which confirmed this node as the leader of `term` after the
-    /// reads arrived. Returns `None` if the two nodes aren't a quorum.
-    pub(super) async fn confirm_with_follower(
-        &self,
-        term: Term,
-        follower: NodeId,
-        last: LogIndex,
-    ) -> Result<Option<LogIndex>, ReadIndexError> {
-        if !self.acknowledgements.is_log_intact(follower, last) {
-            return Ok(None);
-        }
-        self.commit_index(term, BTreeSet::from([self.node_id.0, follower.0]))
-            .await
-    }
-
     /// Returns the commit index after a quorum of voters has confirmed this leader. `slow_voters` contains the voters
     /// that responded late in earlier rounds. They are asked last.
     async fn confirm_with_quorum(&self, slow_voters: &mut BTreeSet<NodeId>) -> Result<LogIndex, ReadIndexError> {
         let (term, membership, mut others) = self.voters()?;
         others.sort_by_key(|voter| !slow_voters.contains(voter));
         // The commit index of a new leader may be stale until the leader has committed an entry of its own term.
-        let mut term_start = self.term_start.clone();
+        let mut term_start = self.progress.term_start.subscribe();
         let has_committed =
             |term_start: &Option<(Term, LeaseTime)>| term_start.is_some_and(|(applied_term, _)| applied_term >= term);
         if term_start.wait_for(has_committed).await.is_err() {
@@ -142,12 +145,10 @@ impl ReadIndexes {
     /// Asks a voter whether it still follows this node in `term`.
     async fn request_confirmation(&self, term: Term, voter: NodeId) -> (NodeId, bool) {
         let request = Request::ConfirmLeader(ConfirmLeaderRequest {});
-        let is_follower = match self.peers.forward(voter, term, request, QUORUM_TIMEOUT).await {
-            Ok(reply) => match reply.response {
-                Response::ConfirmedThrough(last) => self.acknowledgements.is_log_intact(voter, LogIndex(last)),
-                _ => false,
-            },
-            Err(_) => false,
+        let reply = self.peers.forward(voter, term, request, QUORUM_TIMEOUT).await;
+        let is_follower = match reply.map(|reply| reply.response) {
+            Ok(Response::ConfirmedThrough(last)) => self.acknowledgements.is_log_intact(voter, LogIndex(last)),
+            _ => false,
         };
         (voter, is_follower)
     }
@@ -157,23 +158,20 @@ impl ReadIndexes {
     fn voters(&self) -> Result<(Term, Membership, Vec<NodeId>), ReadIndexError> {
         let metrics = self.core.metrics();
         let metrics = metrics.borrow_watched();
-        if role_of(&metrics) != Role::Leader {
+        if !metrics.state.is_leader() {
             return Err(ReadIndexError::NotLeader);
         }
-        let last_ack = |id: &u64| metrics.heartbeat.as_ref()?.get(id)?.as_ref().copied();
         let membership = metrics.membership_config.membership().clone();
-        let mut others: Vec<u64> = membership.voter_ids().filter(|id| *id != metrics.id).collect();
-        others.sort_by_key(last_ack);
-        Ok((
-            Term(metrics.current_term),
-            membership,
-            others.into_iter().map(NodeId).collect(),
-        ))
+        let mut others: Vec<_> = membership.voter_ids().map(NodeId).collect();
+        others.retain(|id| *id != self.node_id);
+        others.sort_by_key(|id| metrics.heartbeat.as_ref()?.get(&id.0)?.as_ref().copied());
+        Ok((Term(metrics.current_term), membership, others))
     }
 
     /// Returns this leader's commit index if `confirmations` is a quorum and this node still leads `term`.
     async fn commit_index(&self, term: Term, confirmations: BTreeSet<u64>) -> Result<Option<LogIndex>, ReadIndexError> {
         let local_id = self.node_id;
+        // `with_raft_state` would log an error whenever the caller times out.
         let (sender, receiver) = oneshot::channel();
         let request = self.core.external_request(move |state| {
             let core = CoreState {
@@ -208,7 +206,7 @@ impl CoreState<'_> {
     }
 }
 
-/// Returns whether `nodes` contains a majority of the voters. While the voters are being changed, it must contain a
+/// Returns true if `nodes` contains a majority of the voters. While the voters are being changed, it must contain a
 /// majority of the old and of the new ones.
 pub(super) fn is_quorum(membership: &Membership, nodes: &BTreeSet<u64>) -> bool {
     let mut configs = membership.get_joint_config().iter();

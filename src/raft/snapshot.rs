@@ -1,5 +1,4 @@
-//! Reads and writes snapshots. A snapshot is a file with the state at one log index and the metadata that openraft
-//! needs.
+//! Schedules, writes and reads snapshots. A snapshot file holds the state at one log index, and openraft's metadata.
 //!
 //! ```text
 //! body = length of the metadata (u32, little-endian), SnapshotMeta, items as framed by wire::snapshot
@@ -9,7 +8,6 @@
 
 use std::{
     collections::VecDeque,
-    fmt,
     io::{self, Read, Write as _},
     iter,
     sync::{Arc, mpsc},
@@ -21,22 +19,26 @@ use openraft::RaftSnapshotBuilder;
 use prost::Message as _;
 
 use super::{
-    apply_progress::ApplyProgress,
+    apply_progress::{ApplyProgress, SNAPSHOT_NO_SPACE_BACKOFF},
     codec::{self, CodecError},
     fatal::Fatal,
+    handle::Shared,
     log::Log,
-    types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
+    types::{Snapshot, SnapshotMeta, TypeConfig},
 };
 use crate::{
     blocking,
+    model::Revision,
     registry::{SnapshotItem, State},
-    storage::{ReceivedSnapshot, SnapshotBytes, SnapshotFile, SnapshotStore, is_disk_full},
+    storage::{ReceivedSnapshot, SnapshotFile, SnapshotStore, is_disk_full},
     wire::{
         DecodeError, internal,
         snapshot::{ItemReader, write_item},
     },
 };
 
+/// The delay between attempts to trigger a snapshot.
+const TRIGGER_RETRY_DELAY: Duration = Duration::from_millis(100);
 const META_MAX_BYTES: usize = 1 << 20;
 /// The number of bytes that the snapshot writer writes and syncs before it pauses.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -55,79 +57,29 @@ const DECODERS: usize = 2;
 
 /// A complete snapshot that is being sent or installed.
 pub(crate) enum SnapshotData {
-    /// A snapshot in a local file. The file may belong to another [`SnapshotStore`].
+    /// A snapshot in this node's store.
     Stored(SnapshotFile),
-    /// A snapshot from another node. It has been read and verified, but isn't durable yet.
-    Received(Box<VerifiedSnapshot>),
+    /// A snapshot from another node, and the state it contains. The file is verified, but not yet committed.
+    Received(Box<ReceivedSnapshot>, Box<State>),
     /// A placeholder for a snapshot that was aborted because the disk was full.
     Aborted,
 }
 
-/// A snapshot from another node, and the state that it contains.
-pub(crate) struct VerifiedSnapshot {
-    pub(super) file: ReceivedSnapshot,
-    pub(super) state: State,
-}
-
-impl fmt::Debug for SnapshotData {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Stored(file) => write!(f, "stored as {}", file.path.display()),
-            Self::Received(_) => f.write_str("received"),
-            Self::Aborted => f.write_str("aborted"),
-        }
-    }
-}
-
 impl SnapshotData {
-    /// Returns the id under which the snapshot is sent.
-    pub(super) fn id(&self) -> &str {
+    /// Returns the snapshot's file and state. Commits a received snapshot to the store first. Performs blocking I/O.
+    pub(super) fn install(self, fatal: &Fatal) -> io::Result<(SnapshotFile, State)> {
         match self {
-            Self::Stored(file) => &file.id,
-            Self::Received(_) => "received",
-            Self::Aborted => "none",
-        }
-    }
-
-    /// Returns the contents and the size of the file, for sending it.
-    pub(super) fn bytes(&self) -> io::Result<(SnapshotBytes, u64)> {
-        match self {
-            Self::Stored(file) => Ok((file.bytes(), file.size_bytes)),
-            Self::Received(_) | Self::Aborted => {
-                Err(io::Error::other("cannot send a snapshot that is not yet installed"))
-            }
-        }
-    }
-
-    /// Makes the snapshot durable in `store`, where it becomes the latest one unless there is a newer one. Returns its
-    /// file and its state. Performs blocking I/O.
-    pub(super) fn install(self, store: &SnapshotStore, fatal: &Fatal) -> io::Result<(SnapshotFile, State)> {
-        match self {
-            Self::Received(received) => {
-                let VerifiedSnapshot { file, state } = *received;
-                Ok((file.commit().map_err(io::Error::other)?, state))
-            }
-            Self::Aborted => Err(io::Error::other(
-                "cannot install snapshot: it was aborted because the disk is full",
-            )),
-            Self::Stored(file) if file.path.parent() == Some(store.directory()) => {
-                let state = read(&file, fatal)?.1;
+            Self::Stored(file) => {
+                let (_, state) = read(&file, fatal)?;
                 Ok((file, state))
             }
-            Self::Stored(file) => {
-                let state = read(&file, fatal)?.1;
-                let mut copy = store
-                    .receive(&file.id, file.index, file.size_bytes)
-                    .map_err(io::Error::other)?;
-                io::copy(&mut file.bytes(), &mut copy)?;
-                Ok((copy.commit().map_err(io::Error::other)?, state))
-            }
+            Self::Received(file, state) => Ok((file.commit()?, *state)),
+            Self::Aborted => Err(io::Error::other("cannot install an aborted snapshot")),
         }
     }
 }
 
-/// Reads a whole snapshot. Performs blocking I/O. Stops the node if a newer version wrote the
-/// snapshot.
+/// Reads a whole snapshot. Performs blocking I/O. Stops the node if a newer version wrote the snapshot.
 pub(super) fn read(file: &SnapshotFile, fatal: &Fatal) -> Result<(SnapshotMeta, State), CodecError> {
     read_body(file).map_err(|error| fatal.report_if_newer_version(error))
 }
@@ -136,7 +88,7 @@ fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     let mut bodies = [(); DECODERS].map(|()| file.read());
     let mut meta = SnapshotMeta::default();
     for body in &mut bodies {
-        meta = read_meta_from(body)?;
+        meta = read_meta(body)?;
     }
     let mut format = None;
     let state = thread::scope(|scope| {
@@ -184,12 +136,8 @@ fn decode(body: impl Read, first: usize, batches: &mpsc::SyncSender<Vec<Result<S
     }
 }
 
-/// Reads only the metadata, without verifying the checksum.
-pub(super) fn read_meta(file: &SnapshotFile) -> Result<SnapshotMeta, CodecError> {
-    read_meta_from(&mut file.read())
-}
-
-fn read_meta_from(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {
+/// Reads the metadata at the start of a snapshot's body, without verifying the checksum.
+pub(super) fn read_meta(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {
     let mut length = [0; 4];
     body.read_exact(&mut length).map_err(DecodeError::from)?;
     let length = u32::from_le_bytes(length);
@@ -205,12 +153,8 @@ fn read_meta_from(body: &mut impl Read) -> Result<SnapshotMeta, CodecError> {
 
 /// Writes a snapshot and makes it durable. Performs blocking I/O.
 pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -> io::Result<SnapshotFile> {
-    let (term, index) = meta
-        .last_log_id
-        .map_or((0, 0), |last| (last.committed_leader_id().term, last.index()));
-    let id = format!("term-{term}");
-    let mut file = store.create(&id, index).map_err(io::Error::other)?;
-    let meta = codec::meta_to_proto(meta, &id).encode_to_vec();
+    let mut file = store.create(meta.last_log_id.map_or(0, |last| last.index()))?;
+    let meta = codec::meta_to_proto(meta).encode_to_vec();
     let length = u32::try_from(meta.len()).map_err(io::Error::other)?;
     file.write_all(&length.to_le_bytes())?;
     file.write_all(&meta)?;
@@ -233,8 +177,52 @@ pub(super) fn write(store: &SnapshotStore, meta: &SnapshotMeta, state: &State) -
     file.commit().map_err(io::Error::other)
 }
 
+/// Triggers a snapshot whenever one is due and fits on the disk. openraft ignores the trigger while it is building a
+/// snapshot, so this task retries for as long as one is due.
+pub(super) async fn take_snapshots(raft: Arc<Shared>) {
+    let mut deferred = false;
+    let mut size_cache = None;
+    loop {
+        raft.progress.snapshot_due().await;
+        let shared = Arc::clone(&raft);
+        let task = blocking::run(move || (space_shortage(&shared, &mut size_cache), size_cache));
+        let Ok((shortage, updated_cache)) = task.await else {
+            return;
+        };
+        size_cache = updated_cache;
+        if let Some((free_bytes, needed_bytes)) = shortage {
+            if !std::mem::replace(&mut deferred, true) {
+                tracing::warn!(free_bytes, needed_bytes, "snapshot deferred: not enough disk space");
+            }
+            tokio::time::sleep(SNAPSHOT_NO_SPACE_BACKOFF).await;
+            continue;
+        }
+        deferred = false;
+        if raft.core.trigger().snapshot().await.is_err() {
+            return;
+        }
+        tokio::time::sleep(TRIGGER_RETRY_DELAY).await;
+    }
+}
+
+/// Returns the free and the needed bytes if a snapshot doesn't fit on the disk. Performs blocking I/O. `size_cache`
+/// holds the snapshot's exact size, because encoding a large state takes seconds.
+fn space_shortage(raft: &Shared, size_cache: &mut Option<((Revision, u64), u64)>) -> Option<(u64, u64)> {
+    let estimated_bytes = raft.progress.next_snapshot_bytes();
+    let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
+    raft.snapshots.shortage(needed)?;
+    // The estimate is far too high after many removals, so measure the state. The revision alone isn't enough as a
+    // cache key, because the state also shrinks when request ids expire.
+    let state = &raft.hub.view().state;
+    let cache_key = (state.revision(), state.remembered_bytes() >> 20);
+    let cached = size_cache.filter(|(key, _)| *key == cache_key);
+    let (_, bytes) = *size_cache.insert(cached.unwrap_or_else(|| (cache_key, encoded_bytes(state))));
+    let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
+    raft.snapshots.shortage(needed).map(|free| (free, needed))
+}
+
 /// Returns the size of a snapshot of this state. This takes as long as encoding the whole state.
-pub(super) fn encoded_bytes(state: &State) -> u64 {
+fn encoded_bytes(state: &State) -> u64 {
     let mut encoded = Vec::new();
     let sizes = state.items().map(|item| {
         encoded.clear();
@@ -250,8 +238,7 @@ pub(crate) struct Builder {
     pub(super) store: SnapshotStore,
     /// The state to write. `None` after the snapshot has been built.
     pub(super) state: Option<State>,
-    pub(super) applied: Option<LogId>,
-    pub(super) membership: StoredMembership,
+    pub(super) meta: SnapshotMeta,
     pub(super) progress: Arc<ApplyProgress>,
 }
 
@@ -260,10 +247,6 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     #[tracing::instrument(level = "debug", skip_all)]
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let meta = SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership: self.membership.clone(),
-        };
         // The state contains all committed entries, but this node's disk may not have them yet, and may still have
         // entries that they replaced. Sync the log first, so that a crash can't leave a snapshot together with entries
         // that contradict it.
@@ -271,27 +254,22 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         // Move the state into the blocking task. Dropping it there may free a lot of memory, which takes time.
         let state = self.state.take();
         let state = state.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
-        let (store, file_meta) = (self.store.clone(), meta.clone());
-        let task = blocking::run(move || write(&store, &file_meta, &state));
-        let file = match task.await.map_err(io::Error::other)? {
-            Ok(file) => file,
+        let (store, meta) = (self.store.clone(), self.meta.clone());
+        let (meta, snapshot) = match blocking::run(move || write(&store, &meta, &state)).await? {
+            Ok(file) => {
+                tracing::info!(index = file.index, bytes = file.size_bytes, "snapshot written");
+                self.progress.snapshot_built(file.size_bytes);
+                (self.meta.clone(), SnapshotData::Stored(file))
+            }
             Err(error) if is_disk_full(&error) => {
                 tracing::warn!(%error, "no space for a snapshot: retrying later");
                 self.progress.snapshot_aborted();
                 // openraft ignores a snapshot that covers nothing.
-                return Ok(Snapshot {
-                    meta: SnapshotMeta::default(),
-                    snapshot: SnapshotData::Aborted,
-                });
+                (SnapshotMeta::default(), SnapshotData::Aborted)
             }
             Err(error) => return Err(error),
         };
-        tracing::info!(index = file.index, bytes = file.size_bytes, "snapshot written");
-        self.progress.snapshot_built(file.size_bytes);
-        Ok(Snapshot {
-            meta,
-            snapshot: SnapshotData::Stored(file),
-        })
+        Ok(Snapshot { meta, snapshot })
     }
 }
 
@@ -365,7 +343,7 @@ mod tests {
         });
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
-        let mut file = store.create("newer", 1).unwrap();
+        let mut file = store.create(1).unwrap();
         file.write_all(&0_u32.to_le_bytes()).unwrap();
         let mut body = Vec::new();
         for item in registry.state().items() {
@@ -394,7 +372,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
         for (index, suffix) in [(1, &[1, 0xff][..]), (2, &[200][..])] {
-            let mut file = store.create("damaged", index).unwrap();
+            let mut file = store.create(index).unwrap();
             file.write_all(&0_u32.to_le_bytes()).unwrap();
             let mut body = Vec::new();
             for item in registry.state().items() {
@@ -409,7 +387,7 @@ mod tests {
             );
         }
         // A file with a valid checksum but inconsistent items: reading stops in the middle.
-        let mut file = store.create("twice", 3).unwrap();
+        let mut file = store.create(3).unwrap();
         file.write_all(&0_u32.to_le_bytes()).unwrap();
         let state = registry.state().items().next().unwrap();
         for item in [state.clone(), state].into_iter().chain(registry.state().items()) {

@@ -1,5 +1,5 @@
-//! Implements openraft's state machine: applies committed entries to the registry and publishes the new state to the
-//! hub, which serves reads and watches.
+//! Implements openraft's state machine: applies committed entries with [`Registry::apply`], and makes the new state
+//! visible to reads and watches with [`Hub::publish`].
 //!
 //! Each batch of entries is applied and published before its responses are sent. A caller that has received its
 //! response therefore sees its write in every read on this node.
@@ -95,24 +95,20 @@ impl StateMachine {
 
     /// Fails if the entry doesn't directly follow the last applied one. The node must then stop, because its state
     /// would diverge.
-    fn apply_one(&mut self, (record, responder): EntryResponder<TypeConfig>, batch: &mut Batch) -> io::Result<()> {
-        let _span = tracing::debug_span!("apply", index = record.log_id.index()).entered();
+    fn apply_one(&mut self, (entry, responder): EntryResponder<TypeConfig>, batch: &mut Batch) -> io::Result<()> {
+        let id = entry.log_id;
+        let _span = tracing::debug_span!("apply", index = id.index()).entered();
         let next = self.applied.map_or(0, |applied| applied.index() + 1);
-        if record.log_id.index() != next {
-            let last = self
-                .applied
-                .map_or_else(|| "none".to_owned(), |applied| applied.to_string());
-            let message = format!(
-                "cannot apply log entry {}: the last applied entry is {last}",
-                record.log_id
-            );
+        if id.index() != next {
+            let message = format!("cannot apply log entry {id}: expected index {next}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
         let mut applied = Applied::default();
-        match record.payload {
+        match entry.payload {
             EntryPayload::Blank => {
-                let term = Term(record.log_id.committed_leader_id().term);
-                self.progress.record_term_start(term, self.registry.state().clock());
+                let term = Term(id.committed_leader_id().term);
+                let clock = self.registry.state().clock();
+                self.progress.term_start.send_replace(Some((term, clock)));
             }
             EntryPayload::Normal(entry) => {
                 applied = self.registry.apply(entry.entry());
@@ -122,14 +118,11 @@ impl StateMachine {
                     .record_growth(entry.size_bytes(), entry.entry().renewals.len(), instances);
                 batch.changes.extend(std::mem::take(&mut applied.changes));
             }
-            EntryPayload::Membership(membership) => {
-                self.membership = StoredMembership::new(Some(record.log_id), membership);
-            }
+            EntryPayload::Membership(membership) => self.membership = StoredMembership::new(Some(id), membership),
         }
-        self.applied = Some(record.log_id);
+        self.applied = Some(id);
         batch.last = self.applied;
-        self.progress
-            .set_applied(record.log_id.index(), || self.registry.state().clone());
+        self.progress.set_applied(id.index(), || self.registry.state().clone());
         if let Some(responder) = responder {
             batch.responses.push((responder, applied));
         }
@@ -138,16 +131,12 @@ impl StateMachine {
 
     /// Publishes a batch, and only then sends the responses.
     fn publish(&mut self, batch: &mut Batch) {
-        let Batch {
-            last,
-            changes,
-            responses,
-        } = std::mem::take(batch);
-        let Some(applied) = last else { return };
-        self.hub
-            .publish(self.registry.state().clone(), LogIndex(applied.index()), changes);
+        let batch = std::mem::take(batch);
+        let Some(applied) = batch.last else { return };
+        let state = self.registry.state().clone();
+        self.hub.publish(state, LogIndex(applied.index()), batch.changes);
         self.progress.observe(&mut self.registry);
-        for (responder, applied) in responses {
+        for (responder, applied) in batch.responses {
             responder.send(applied);
         }
         self.log.entry_cache().evict_applied(applied.index());
@@ -202,8 +191,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             log: self.log.clone(),
             store: self.snapshots.clone(),
             state: Some(self.registry.state().clone()),
-            applied: self.applied,
-            membership: self.membership.clone(),
+            meta: SnapshotMeta {
+                last_log_id: self.applied,
+                last_membership: self.membership.clone(),
+            },
             progress: Arc::clone(&self.progress),
         }
     }
@@ -213,9 +204,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // openraft may have truncated conflicting entries before this call. Make that durable first, so that the disk
         // never contains the snapshot together with entries that contradict it.
         self.log.sync().await?;
-        let (store, fatal) = (self.snapshots.clone(), self.log.fatal.clone());
-        let task = blocking::run(move || snapshot.install(&store, &fatal));
-        let (file, state) = task.await.map_err(io::Error::other)??;
+        let fatal = self.log.fatal.clone();
+        let (file, state) = blocking::run(move || snapshot.install(&fatal)).await??;
         self.check_format(&state)?;
         tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
 
@@ -241,8 +231,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             Some((meta, _)) => meta,
             None => {
                 let file = latest.clone();
-                let task = blocking::run(move || snapshot::read_meta(&file));
-                task.await.map_err(io::Error::other)??
+                blocking::run(move || snapshot::read_meta(&mut file.read())).await??
             }
         };
         self.current_snapshot = Some((meta.clone(), latest.path.clone()));

@@ -59,7 +59,7 @@ pub struct RaftStatus {
     pub matched_indexes: BTreeMap<NodeId, LogIndex>,
 }
 
-pub(super) fn role_of(metrics: &Metrics) -> Role {
+fn role_of(metrics: &Metrics) -> Role {
     match metrics.state {
         ServerState::Leader => Role::Leader,
         ServerState::Follower => Role::Follower,

@@ -15,9 +15,9 @@ use super::{
     apply_progress::ApplyProgress,
     fatal::Fatal,
     log::Log,
-    snapshot::{Builder, SnapshotData},
+    snapshot::{self, Builder, SnapshotData},
     state_machine::StateMachine,
-    types::{LogId, Record, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id},
+    types::{LogEntry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig, log_id},
 };
 use crate::{
     storage::{DataDir, LogStore, SnapshotStore},
@@ -27,7 +27,7 @@ use crate::{
 
 /// Fills the gaps between the entries that the suite applies with blank ones. Raft applies entries without gaps, and
 /// the state machine checks that.
-struct GapFiller(StateMachine);
+struct GapFiller(StateMachine, SnapshotStore);
 
 impl RaftStateMachine<TypeConfig> for GapFiller {
     type SnapshotData = SnapshotData;
@@ -45,17 +45,17 @@ impl RaftStateMachine<TypeConfig> for GapFiller {
         let mut next = applied.map_or(0, |applied| applied.index() + 1);
         let mut filled = Vec::new();
         for entry in entries.collect::<Vec<_>>().await {
-            let (record, responder) = entry?;
-            let term = record.log_id.committed_leader_id().term;
-            for index in next..record.log_id.index() {
-                let blank = Record {
+            let (entry, responder) = entry?;
+            let term = entry.log_id.committed_leader_id().term;
+            for index in next..entry.log_id.index() {
+                let blank = LogEntry {
                     log_id: log_id(term, index),
                     payload: EntryPayload::Blank,
                 };
                 filled.push(Ok((blank, None)));
             }
-            next = record.log_id.index() + 1;
-            filled.push(Ok((record, responder)));
+            next = entry.log_id.index() + 1;
+            filled.push(Ok((entry, responder)));
         }
         self.0.apply(stream::iter(filled)).await
     }
@@ -65,7 +65,16 @@ impl RaftStateMachine<TypeConfig> for GapFiller {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
-        self.0.install_snapshot(meta, snapshot).await
+        // The suite passes snapshots between stores without a network, so receive the file as `serve` would.
+        let SnapshotData::Stored(source) = snapshot else {
+            panic!("the suite only installs stored snapshots");
+        };
+        let mut file = Box::new(self.1.receive(source.index, source.size_bytes)?);
+        io::copy(&mut source.bytes(), &mut file)?;
+        let (_, state) = snapshot::read(&file.verify_and_sync()?, &Fatal::default())?;
+        self.0
+            .install_snapshot(meta, SnapshotData::Received(file, Box::new(state)))
+            .await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
@@ -85,12 +94,12 @@ impl StoreBuilder<TypeConfig, Log, GapFiller, TempDir> for DiskStoreBuilder {
         let hub = Hub::new(HubLimits::default());
         let machine = StateMachine::new(
             hub,
-            snapshots,
+            snapshots.clone(),
             log.clone(),
             Arc::new(ApplyProgress::new(super::SNAPSHOT_AFTER_BYTES)),
             FORMAT,
         );
-        Ok((dir, log, GapFiller(machine)))
+        Ok((dir, log, GapFiller(machine, snapshots)))
     }
 }
 
@@ -101,9 +110,9 @@ async fn storage_passes_openraft_suite() {
 
 #[tokio::test]
 async fn apply_rejects_gaps_and_repeated_entries() {
-    let (_dir, _log, GapFiller(mut machine)) = DiskStoreBuilder.build().await.unwrap();
+    let (_dir, _log, GapFiller(mut machine, _)) = DiskStoreBuilder.build().await.unwrap();
     let mut apply = async |index| {
-        let blank = Record {
+        let blank = LogEntry {
             log_id: log_id(1, index),
             payload: EntryPayload::Blank,
         };

@@ -6,7 +6,7 @@
 //! nothing.
 //!
 //! If a node has no data but its peers already have a running cluster, the node has lost its disk or was never a
-//! member. It must not return under its old id, so it stops.
+//! member. It must not rejoin under its old id, so it exits.
 
 use std::{
     sync::{
@@ -20,12 +20,13 @@ use futures_util::future::BoxFuture;
 use tokio::{sync::Notify, time::Instant};
 use tonic::Status;
 
+use super::ServerError;
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName},
     peer::{BootstrapHandler, Peers},
     storage::{DataDir, Identity, StorageError},
     wire::{
-        FORMAT, FieldErrors,
+        FORMAT,
         internal::{BootstrapRequest, BootstrapResponse, HelloRequest, HelloResponse, NodeInfo},
         member::{initial_members_from_proto, member_to_node_info},
     },
@@ -40,43 +41,9 @@ const FIRST_NODE: NodeId = NodeId(1);
 /// The names and peer addresses of nodes.
 type NodeList = [(NodeName, String)];
 
-/// A fatal error that prevents a node from joining its cluster.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum BootstrapError {
-    #[error(
-        "can't join cluster {cluster_id}: it is already running on {peer}, and this node has no data. Restore this \
-         node's original data directory. If the directory is lost, leave the node stopped, because \
-         this version can't replace a member"
-    )]
-    ClusterExists { peer: String, cluster_id: String },
-    #[error(
-        "{peer} at {address} belongs to cluster {remote}, but this node's data directory belongs to cluster {local}: \
-         check the addresses and data directories of both nodes"
-    )]
-    ClusterMismatch {
-        peer: String,
-        address: String,
-        remote: String,
-        local: ClusterId,
-    },
-    #[error(
-        "the node at {address} is named {actual:?}, but --initial-cluster lists it as {expected}: check the names and \
-         addresses"
-    )]
-    NameMismatch {
-        address: String,
-        actual: String,
-        expected: NodeName,
-    },
-    #[error(
-        "--initial-cluster lists {name} at position {position}, but it was at position {node_id} when the bootstrap \
-         started: use the original order on all nodes"
-    )]
-    OrderMismatch { name: String, position: u64, node_id: u64 },
-    #[error("can't form a cluster with the nodes of --initial-cluster: {0}")]
-    InvalidMembers(#[from] FieldErrors),
-    #[error("cannot store this node's identity: {0}")]
-    Storage(#[from] StorageError),
+/// Returns a fatal error that prevents this node from joining its cluster.
+fn fail<T>(reason: String) -> Result<T, ServerError> {
+    Err(ServerError::Bootstrap(reason))
 }
 
 /// Joins the cluster, and serves the Hello and Bootstrap RPCs. Clones share their state.
@@ -112,7 +79,7 @@ impl Bootstrap {
         &self,
         nodes: &NodeList,
         peers: &Peers,
-    ) -> Result<(Identity, Option<Vec<Member>>), BootstrapError> {
+    ) -> Result<(Identity, Option<Vec<Member>>), ServerError> {
         let is_first = match self.data_dir.identity() {
             // This node has crashed between storing its identity and starting the log.
             Some(identity) if identity.node_id == FIRST_NODE && !self.is_complete.load(Ordering::SeqCst) => true,
@@ -130,7 +97,11 @@ impl Bootstrap {
             }
             let (infos, missing) = result?;
             if is_first && missing.is_empty() {
-                let members = initial_members_from_proto(infos)?;
+                let members = initial_members_from_proto(infos).or_else(|error| {
+                    fail(format!(
+                        "can't form a cluster with the nodes of --initial-cluster: {error}"
+                    ))
+                })?;
                 let identity = self.create_cluster(cluster_id, &members, peers).await?;
                 return Ok((identity, Some(members)));
             }
@@ -150,7 +121,7 @@ impl Bootstrap {
         peers: &Peers,
         is_first: bool,
         cluster_id: Option<ClusterId>,
-    ) -> Result<(Vec<NodeInfo>, Vec<&'a NodeName>), BootstrapError> {
+    ) -> Result<(Vec<NodeInfo>, Vec<&'a NodeName>), ServerError> {
         let (mut infos, mut missing) = (Vec::new(), Vec::new());
         for (node_id, (name, address)) in (FIRST_NODE.0..).zip(nodes) {
             if !is_first && self.data_dir.identity().is_some() {
@@ -166,10 +137,12 @@ impl Bootstrap {
             };
             check_name(&hello, name, address)?;
             if hello.bootstrapped || cluster_id.is_some_and(|id| check_cluster(&hello, address, id).is_err()) {
-                return Err(BootstrapError::ClusterExists {
-                    peer: hello.name,
-                    cluster_id: hello.cluster_id,
-                });
+                return fail(format!(
+                    "can't join cluster {}: it is already running on {}, and this node has no data. Restore this \
+                     node's original data directory. If the directory is lost, leave the node stopped, because \
+                     this version can't replace a member",
+                    hello.cluster_id, hello.name
+                ));
             }
             if is_first {
                 check_order(&hello, node_id)?;
@@ -190,13 +163,13 @@ impl Bootstrap {
         cluster_id: Option<ClusterId>,
         members: &[Member],
         peers: &Peers,
-    ) -> Result<Identity, BootstrapError> {
+    ) -> Result<Identity, ServerError> {
         let random_id = || ClusterId::new(rand::random_range(1..=u64::MAX)).expect("the range excludes 0");
         let cluster_id = cluster_id.unwrap_or_else(random_id);
         let result = self.save_identity(cluster_id, FIRST_NODE);
         // Another node that also lists itself first may have assigned an id to this node since the probe.
         check_order(&self.hello(HelloRequest::default()), FIRST_NODE.0)?;
-        let identity = result?;
+        let identity = result.or_else(|error| fail(format!("cannot store this node's identity: {error}")))?;
 
         let request = BootstrapRequest {
             cluster_id: cluster_id.to_string(),
@@ -279,7 +252,7 @@ pub(super) async fn check_members(
     members: Vec<Member>,
     initial_cluster: &NodeList,
     peers: &Peers,
-) -> Result<(), BootstrapError> {
+) -> Result<(), ServerError> {
     let is_member = |address| members.iter().any(|member| member.peer_address == address);
     let others = initial_cluster.iter().filter(|node| !is_member(node.1.as_str()));
     let nodes = members.iter().map(|member| (&member.name, &member.peer_address));
@@ -296,40 +269,39 @@ pub(super) async fn check_members(
     Ok(())
 }
 
-fn check_name(hello: &HelloResponse, expected: &NodeName, address: &str) -> Result<(), BootstrapError> {
+fn check_name(hello: &HelloResponse, expected: &NodeName, address: &str) -> Result<(), ServerError> {
     if hello.name == expected.as_str() {
         return Ok(());
     }
-    Err(BootstrapError::NameMismatch {
-        address: address.to_owned(),
-        actual: hello.name.clone(),
-        expected: expected.clone(),
-    })
+    fail(format!(
+        "the node at {address} is named {:?}, but --initial-cluster lists it as {expected}: check the names and \
+         addresses",
+        hello.name
+    ))
 }
 
-fn check_cluster(hello: &HelloResponse, address: &str, local: ClusterId) -> Result<(), BootstrapError> {
+fn check_cluster(hello: &HelloResponse, address: &str, local: ClusterId) -> Result<(), ServerError> {
     if hello.empty || hello.cluster_id == local.to_string() {
         return Ok(());
     }
-    Err(BootstrapError::ClusterMismatch {
-        peer: hello.name.clone(),
-        address: address.to_owned(),
-        remote: hello.cluster_id.clone(),
-        local,
-    })
+    fail(format!(
+        "{} at {address} belongs to cluster {}, but this node's data directory belongs to cluster {local}: \
+         check the addresses and data directories of both nodes",
+        hello.name, hello.cluster_id
+    ))
 }
 
 /// Checks that a node's stored id still matches its position in `--initial-cluster`. Otherwise two nodes could get the
 /// same id.
-fn check_order(hello: &HelloResponse, position: u64) -> Result<(), BootstrapError> {
+fn check_order(hello: &HelloResponse, position: u64) -> Result<(), ServerError> {
     if hello.empty || hello.node_id == position {
         return Ok(());
     }
-    Err(BootstrapError::OrderMismatch {
-        name: hello.name.clone(),
-        position,
-        node_id: hello.node_id,
-    })
+    fail(format!(
+        "--initial-cluster lists {} at position {position}, but it was at position {} when the bootstrap \
+         started: use the original order on all nodes",
+        hello.name, hello.node_id
+    ))
 }
 
 #[cfg(test)]
@@ -427,7 +399,8 @@ mod tests {
         let (bootstrap, _directory) = empty_node("n2");
         accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
         let result = bootstrap.create_cluster(None, &[], &peers(&bootstrap)).await;
-        assert!(matches!(result, Err(BootstrapError::OrderMismatch { .. })));
+        let message = result.unwrap_err().to_string();
+        assert!(message.contains("n2 at position 1, but it was at position 2"));
         assert_eq!(bootstrap.data_dir.identity().unwrap().node_id, NodeId(2));
     }
 }

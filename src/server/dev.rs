@@ -30,7 +30,7 @@ pub struct DevOptions {
     pub port: u16,
     /// The log filter.
     pub log: Option<String>,
-    /// Whether to log in JSON.
+    /// If true, log in JSON.
     pub log_json: bool,
 }
 

@@ -1,6 +1,6 @@
 //! Starts and stops a server: its runtimes, listeners and signal handlers, in the right order.
 //!
-//! Raft has its own runtime, so that no load of API calls can delay a heartbeat.
+//! Raft has its own runtime, so that API load can't delay heartbeats.
 
 mod bootstrap;
 mod dev;
@@ -19,7 +19,7 @@ use tokio::runtime::{Builder, Handle};
 use tracing_subscriber::EnvFilter;
 
 pub use self::dev::{DEV_NODES_MAX, DevOptions, run_dev};
-use self::{bootstrap::BootstrapError, running_node::RunningNode};
+use self::running_node::RunningNode;
 use crate::{
     config::{ConfigError, Settings},
     storage::{DataDir, Identity},
@@ -29,19 +29,19 @@ use crate::{
 /// The maximum number of threads for Raft and the peer port. Raft does most of its work sequentially, so more threads
 /// would only wake each other.
 const RAFT_THREADS_MAX: usize = 2;
-/// The number of processors per Raft thread. The API's threads use the remaining processors.
-const PROCESSORS_PER_RAFT_THREAD: usize = 4;
+/// The number of CPUs per Raft thread. The API runtime gets a thread for each remaining CPU.
+const CPUS_PER_RAFT_THREAD: usize = 4;
 /// The maximum time that a runtime may take to stop.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of `roster server`.
 #[derive(Clone, Debug, Default)]
 pub struct ServerOptions {
-    /// The settings from options and environment variables.
+    /// The settings from flags and environment variables.
     pub settings: Settings,
     /// A TOML file with further settings.
     pub config: Option<PathBuf>,
-    /// Whether to check the configuration and exit.
+    /// If true, only validate the configuration and exit.
     pub check: bool,
 }
 
@@ -73,9 +73,9 @@ pub enum ServerError {
         owner: Identity,
     },
     /// The node can't join its cluster.
-    #[error(transparent)]
-    Bootstrap(Box<dyn std::error::Error + Send + Sync>),
-    /// Raft could not start from the stored state.
+    #[error("{0}")]
+    Bootstrap(String),
+    /// Raft could not start.
     #[error(transparent)]
     Raft(#[from] crate::raft::StartError),
     /// The running node hit a fatal error.
@@ -87,12 +87,6 @@ impl ServerError {
     fn system(context: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
         let context = context.into();
         move |error| Self::System { context, error }
-    }
-}
-
-impl From<BootstrapError> for ServerError {
-    fn from(error: BootstrapError) -> Self {
-        Self::Bootstrap(error.into())
     }
 }
 
@@ -158,9 +152,9 @@ fn run_process(
         builder.enable_all().worker_threads(threads).thread_name(name);
         builder.build().map_err(ServerError::system("cannot start threads"))
     };
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let raft_threads = (processors / PROCESSORS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
-    let api = runtime("api", (processors - raft_threads).max(1))?;
+    let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let raft_threads = (cpus / CPUS_PER_RAFT_THREAD).clamp(1, RAFT_THREADS_MAX);
+    let api = runtime("api", (cpus - raft_threads).max(1))?;
     let raft = runtime("raft", raft_threads)?;
     let result = api.block_on(async { main(raft.handle(), Signals::new()?).await });
     api.shutdown_timeout(RUNTIME_STOP_TIMEOUT);

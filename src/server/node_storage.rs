@@ -17,7 +17,7 @@ pub(super) struct NodeStorage {
     pub(super) log: LogStore,
     pub(super) snapshots: SnapshotStore,
     pub(super) fatal: Fatal,
-    /// Whether the log is initialized. If not, the node is new, even if it already has an identity.
+    /// True if the log is initialized. If not, the node is new, even if it already has an identity.
     pub(super) has_log: bool,
 }
 
@@ -30,7 +30,7 @@ impl NodeStorage {
         let mut is_retry = false;
         loop {
             match Self::try_open(config) {
-                Err(ServerError::Data(error @ OpenError::DiskFull { .. })) => {
+                Err(ServerError::Data(error @ OpenError::DiskFull(..))) => {
                     if !std::mem::replace(&mut is_retry, true) {
                         tracing::error!(%error, "disk full: waiting for space before starting");
                     }
@@ -50,7 +50,7 @@ impl NodeStorage {
             let fatal = fatal.clone();
             LogStore::open(&data_dir, move |error| fatal.report(error.to_string()))
         };
-        if let Err(OpenError::DiskFull { .. }) = log {
+        if let Err(OpenError::DiskFull(..)) = log {
             // This deletes half-written snapshots, which may be what fills the disk. The log is opened first, because
             // data written by a newer release must not be changed.
             SnapshotStore::open(&data_dir)?;
@@ -99,7 +99,7 @@ mod tests {
         };
         let result = NodeStorage::try_open(&settings.check().unwrap()).map(drop);
         assert!(
-            matches!(result, Err(ServerError::Data(OpenError::DiskFull { .. }))),
+            matches!(result, Err(ServerError::Data(OpenError::DiskFull(..)))),
             "{result:?}"
         );
         assert!(!partial.exists());

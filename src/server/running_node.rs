@@ -20,9 +20,9 @@ use super::{
 };
 use crate::{
     config::Config,
-    node::{Clock, FORMAT_DELAY, MachineClock, Node, NodeParts},
+    node::{FORMAT_DELAY, MachineClock, Node, NodeParts},
     peer::{self, PeerHandlers, PeerService, Peers, PeersConfig},
-    raft::{InitializeError, Raft, RaftOptions},
+    raft::{Raft, RaftOptions},
     service::{self, Api, Readiness},
     storage::{Identity, LogStore},
     watch::{Hub, HubLimits},
@@ -104,11 +104,7 @@ impl RunningNode {
             forwards: Arc::new(service::Forwards::new(node.clone())),
         });
         if let Some(members) = initial_members {
-            match raft.initialize(&members).await {
-                // An earlier process may have crashed after it had stored the first configuration.
-                Ok(()) | Err(InitializeError::AlreadyInitialized) => {}
-                Err(error) => return Err(ServerError::Bootstrap(error.into())),
-            }
+            raft.initialize(&members).await?;
         }
 
         // Start the background tasks, and open the API to clients.
@@ -187,7 +183,6 @@ async fn start_node(
     storage: &NodeStorage,
     peers: Arc<Peers>,
 ) -> Result<(Node, Raft), ServerError> {
-    let clock: Arc<dyn Clock> = Arc::new(MachineClock);
     let hub = Hub::new(HubLimits::default());
     let (log, snapshots) = (storage.log.clone(), storage.snapshots.clone());
     let options = RaftOptions {
@@ -205,7 +200,7 @@ async fn start_node(
         raft: raft.clone(),
         hub,
         peers,
-        clock,
+        clock: Arc::new(MachineClock),
         quorum_timeout: config.timings.election_max,
         format_delay: FORMAT_DELAY,
     });

@@ -35,7 +35,7 @@ impl StallDetector {
     }
 
     /// Returns for how long the counter hasn't advanced. Must be called every [`CHECK_INTERVAL`]. If a call comes much
-    /// later, the process was suspended or got no processor time, so the counter couldn't change either.
+    /// later, the process was suspended or got no CPU time, so the counter couldn't change either.
     fn check(&mut self, counter: u64, now: Instant) -> Duration {
         let elapsed = now.duration_since(self.checked_at).min(2 * CHECK_INTERVAL);
         self.checked_at = now;

@@ -79,7 +79,7 @@ impl DataDir {
         })))
     }
 
-    /// Returns whether the directory at `path` has an identity file, without opening or locking the directory.
+    /// Returns true if the directory at `path` has an identity file, without opening or locking the directory.
     pub(crate) fn has_identity(path: &Path) -> bool {
         path.join(IDENTITY).exists()
     }
@@ -160,7 +160,7 @@ impl DataDir {
 pub(super) fn create_directory(path: &Path) -> Result<(), OpenError> {
     match fs::metadata(path) {
         Ok(metadata) if metadata.is_dir() => return Ok(()),
-        Ok(_) => return Err(OpenError::NotADirectory { path: path.to_owned() }),
+        Ok(_) => return Err(OpenError::NotADirectory(path.to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error).context("access", path),
     }
@@ -185,7 +185,7 @@ fn lock(directory: &Path) -> Result<File, OpenError> {
     }
     result.context("lock", &path)?;
     match file.set_len(0).and_then(|()| write!(file, "{}", std::process::id())) {
-        // Only error messages use the process id, so a full disk need not prevent the start.
+        // The pid is only used in error messages, so a full disk doesn't have to block startup.
         Err(error) if error.kind() == io::ErrorKind::StorageFull => Ok(file),
         result => result.map(|()| file).context("write to", &path),
     }

@@ -6,7 +6,6 @@
 use std::{
     ops::Range,
     path::{Path, PathBuf},
-    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -16,8 +15,8 @@ use rocksdb::{
 };
 
 use super::{
+    encoding::{self, Record, START_KEY},
     error::{Context as _, Corruption, OpenError, StorageError, is_disk_full_message},
-    record::{self, Record, START_KEY},
     wal,
 };
 
@@ -128,14 +127,14 @@ impl Database {
         let Some(value) = self.marker(START_KEY)? else {
             return Ok(0);
         };
-        record::log_index(&value).ok_or_else(|| self.corrupt_marker(START_KEY, "invalid log index"))
+        encoding::log_index(&value).ok_or_else(|| self.corrupt_marker(START_KEY, "invalid log index"))
     }
 
     pub(super) fn marker(&self, key: [u8; 1]) -> Result<Option<Bytes>, StorageError> {
         let Some(value) = self.db.get(key).map_err(|error| self.error("read from", error))? else {
             return Ok(None);
         };
-        let bytes = record::decode(&key, &value).map_err(|problem| self.corrupt_marker(key, problem))?;
+        let bytes = encoding::decode(&key, &value).map_err(|problem| self.corrupt_marker(key, problem))?;
         Ok(Some(Bytes::copy_from_slice(bytes)))
     }
 
@@ -145,14 +144,14 @@ impl Database {
     }
 
     /// Returns a reader for a point-in-time view of the entries in `range`.
-    pub(super) fn records(&self, range: Range<u64>) -> RecordReader<'_> {
+    pub(super) fn entries(&self, range: Range<u64>) -> EntryReader<'_> {
         let mut options = ReadOptions::default();
         // Without a lower bound, the iterator would have to skip deleted entries.
-        options.set_iterate_lower_bound(record::log_key(range.start));
-        options.set_iterate_upper_bound(record::log_key(range.end));
+        options.set_iterate_lower_bound(encoding::log_key(range.start));
+        options.set_iterate_upper_bound(encoding::log_key(range.end));
         options.set_readahead_size(READ_AHEAD_BYTES);
         options.fill_cache(false);
-        RecordReader {
+        EntryReader {
             iterator: self.db.raw_iterator_cf_opt(self.log(), options),
             database: self,
             next_index: range.start,
@@ -165,7 +164,7 @@ impl Database {
         let mut iterator = self.db.raw_iterator_cf(self.log());
         iterator.seek_to_first();
         iterator.status().map_err(|error| self.error("read from", error))?;
-        Ok(iterator.key().and_then(record::log_index))
+        Ok(iterator.key().and_then(encoding::log_index))
     }
 
     /// Returns an empty batch with a capacity of `bytes`.
@@ -189,7 +188,7 @@ impl Database {
     pub(super) fn delete_files_before(&self, end: u64) -> Result<(), StorageError> {
         let result = self
             .db
-            .delete_file_in_range_cf(self.log(), record::log_key(0), record::log_key(end));
+            .delete_file_in_range_cf(self.log(), encoding::log_key(0), encoding::log_key(end));
         result.map_err(|error| self.error("delete purged files in", error))
     }
 
@@ -218,10 +217,7 @@ fn open_error(path: PathBuf, error: rocksdb::Error, torn_tail: Option<String>) -
     match error.kind() {
         // `InvalidArgument` and `NotFound` mean that the database or one of its files is missing.
         ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotFound => corrupt,
-        ErrorKind::IOError if is_disk_full_message(&message) => OpenError::DiskFull {
-            path,
-            source: Arc::new(error),
-        },
+        ErrorKind::IOError if is_disk_full_message(&message) => OpenError::DiskFull(path, error.into()),
         ErrorKind::IOError if message.contains("No such file or directory") => corrupt,
         ErrorKind::IOError if message.contains("lock") && message.contains("LOCK") => OpenError::InUse {
             path,
@@ -232,14 +228,14 @@ fn open_error(path: PathBuf, error: rocksdb::Error, torn_tail: Option<String>) -
 }
 
 /// Reads consecutive entries. It must not be used after an error.
-pub(super) struct RecordReader<'a> {
+pub(super) struct EntryReader<'a> {
     iterator: DBRawIterator<'a>,
     database: &'a Database,
     next_index: u64,
     is_positioned: bool,
 }
 
-impl RecordReader<'_> {
+impl EntryReader<'_> {
     /// Returns the next entry, or `None` after the last one.
     ///
     /// # Errors
@@ -259,12 +255,12 @@ impl RecordReader<'_> {
             };
         };
         let index = self.next_index;
-        match record::log_index(key) {
+        match encoding::log_index(key) {
             Some(found) if found == index => {}
             Some(found) => return Err(self.corrupt(&format!("entry is missing, the next one is {found}"))),
             None => return Err(self.corrupt("found a key that isn't a log index")),
         }
-        let bytes = Bytes::copy_from_slice(record::decode(key, value).map_err(|problem| self.corrupt(problem))?);
+        let bytes = Bytes::copy_from_slice(encoding::decode(key, value).map_err(|problem| self.corrupt(problem))?);
         self.next_index += 1;
         Ok(Some(Record { index, bytes }))
     }
@@ -277,24 +273,24 @@ impl RecordReader<'_> {
 }
 
 impl Batch<'_> {
-    pub(super) fn put(&mut self, record: &Record) {
-        let key = record::log_key(record.index);
-        record::encode(&mut self.buffer, &key, &record.bytes);
+    pub(super) fn put(&mut self, entry: &Record) {
+        let key = encoding::log_key(entry.index);
+        encoding::encode(&mut self.buffer, &key, &entry.bytes);
         self.batch.put_cf(self.log, key, &self.buffer);
     }
 
     pub(super) fn delete(&mut self, range: &Range<u64>) {
-        let (start, end) = (record::log_key(range.start), record::log_key(range.end));
+        let (start, end) = (encoding::log_key(range.start), encoding::log_key(range.end));
         self.batch.delete_range_cf(self.log, start, end);
     }
 
     /// Sets the index at which the log starts.
     pub(super) fn put_start(&mut self, start: u64) {
-        self.put_marker(START_KEY, &record::log_key(start));
+        self.put_marker(START_KEY, &encoding::log_key(start));
     }
 
     pub(super) fn put_marker(&mut self, key: [u8; 1], bytes: &[u8]) {
-        record::encode(&mut self.buffer, &key, bytes);
+        encoding::encode(&mut self.buffer, &key, bytes);
         self.batch.put(key, &self.buffer);
     }
 }

@@ -27,38 +27,15 @@ impl Corruption {
 /// a remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The operating system denied access.
-    #[error("cannot {action} {}: permission denied; grant access to the user that runs this node, or choose another data directory", path.display())]
-    Permission {
-        /// The path that can't be accessed.
-        path: PathBuf,
-        /// The attempted action, such as "create" or "write to".
-        action: &'static str,
-        /// The error from the operating system.
-        source: io::Error,
-    },
+    /// Permission was denied, or the file system is read-only.
+    #[error("{0}, or choose another data directory")]
+    AccessDenied(String, #[source] io::Error),
     /// The path exists, but isn't a directory.
-    #[error("{} is not a directory: choose a directory, or a path that doesn't exist yet", path.display())]
-    NotADirectory {
-        /// The path that should be a directory.
-        path: PathBuf,
-    },
-    /// The file system is read-only.
-    #[error("{} is on a read-only file system: remount it for writing, or choose another data directory", path.display())]
-    ReadOnly {
-        /// The path that can't be written.
-        path: PathBuf,
-        /// The error from the operating system.
-        source: io::Error,
-    },
+    #[error("{} is not a directory: choose a directory, or a path that doesn't exist yet", .0.display())]
+    NotADirectory(PathBuf),
     /// The file system is full.
-    #[error("no space left on the disk for {}", path.display())]
-    DiskFull {
-        /// The path that can't be written.
-        path: PathBuf,
-        /// The error from the file system or the database.
-        source: Arc<dyn Error + Send + Sync>,
-    },
+    #[error("no space left on the disk for {}", .0.display())]
+    DiskFull(PathBuf, #[source] Box<dyn Error + Send + Sync>),
     /// Another process uses the directory.
     #[error("{} is in use by {}: stop that process, or choose another data directory",
         path.display(), pid.map_or_else(|| "another process".to_owned(), |id| format!("process {id}")))]
@@ -110,17 +87,19 @@ pub(super) trait Context<T> {
 impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     fn context(self, action: &'static str, path: &Path) -> Result<T, OpenError> {
         self.map_err(|error| {
-            let (path, source): (_, io::Error) = (path.to_owned(), error.into());
-            match source.kind() {
-                io::ErrorKind::PermissionDenied => OpenError::Permission { path, action, source },
-                io::ErrorKind::NotADirectory => OpenError::NotADirectory { path },
-                io::ErrorKind::ReadOnlyFilesystem => OpenError::ReadOnly { path, source },
-                _ if is_disk_full(&source) => OpenError::DiskFull {
-                    path,
-                    source: Arc::new(source),
-                },
-                _ => OpenError::Other(StorageError::failed(action, &path, source)),
-            }
+            let (name, source): (_, io::Error) = (path.display(), error.into());
+            let problem = match source.kind() {
+                io::ErrorKind::PermissionDenied => {
+                    format!("cannot {action} {name}: permission denied; grant access to the user that runs this node")
+                }
+                io::ErrorKind::ReadOnlyFilesystem => {
+                    format!("{name} is on a read-only file system: remount it for writing")
+                }
+                io::ErrorKind::NotADirectory => return OpenError::NotADirectory(path.to_owned()),
+                _ if is_disk_full(&source) => return OpenError::DiskFull(path.to_owned(), source.into()),
+                _ => return StorageError::failed(action, path, source).into(),
+            };
+            OpenError::AccessDenied(problem, source)
         })
     }
 }
@@ -161,13 +140,14 @@ pub enum StorageError {
     #[error("invalid use of storage: {0}")]
     InvalidOperation(&'static str),
     /// A snapshot from another node is incomplete or damaged. It was deleted and can be requested again.
-    #[error("received snapshot {id} is damaged: {problem}")]
-    DamagedSnapshot {
-        /// The snapshot's id.
-        id: String,
-        /// A description of the damage.
-        problem: String,
-    },
+    #[error("received snapshot is damaged: {0}")]
+    DamagedSnapshot(String),
+}
+
+impl From<StorageError> for io::Error {
+    fn from(error: StorageError) -> Self {
+        Self::other(error)
+    }
 }
 
 impl StorageError {
@@ -179,7 +159,7 @@ impl StorageError {
         }
     }
 
-    /// Returns whether the operation failed because the disk was full.
+    /// Returns true if the operation failed because the disk was full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         match self {
@@ -193,7 +173,7 @@ impl StorageError {
     }
 }
 
-/// Returns whether an operation failed because the disk was full.
+/// Returns true if an operation failed because the disk was full.
 #[must_use]
 pub fn is_disk_full(error: &io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<StorageError>());
@@ -201,7 +181,7 @@ pub fn is_disk_full(error: &io::Error) -> bool {
         || inner.is_some_and(StorageError::is_disk_full)
 }
 
-/// Returns whether a RocksDB error message reports a full disk. RocksDB doesn't provide the system's error code.
+/// Returns true if a RocksDB error message reports a full disk. RocksDB doesn't provide the system's error code.
 pub(super) fn is_disk_full_message(message: &str) -> bool {
     message.contains("No space left on device") || message.contains("Disk quota exceeded")
 }

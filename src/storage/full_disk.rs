@@ -1,8 +1,8 @@
 //! Recovery of the log from a full disk.
 //!
 //! After a write has failed for lack of space, RocksDB rejects all writes until the database is reopened. No write in
-//! the failed batch was acknowledged. The writer waits for space, reopens the database as after a crash, and writes the
-//! same batch once more.
+//! the failed batch was acknowledged. The writer waits for space, reopens the database as it would after a crash, and
+//! retries the batch.
 
 use std::{
     path::PathBuf,
@@ -54,25 +54,21 @@ impl Shared {
     /// already failed after such a wait.
     ///
     /// # Errors
-    /// `write_error` if the store is closed meanwhile; otherwise, the reason why the database can't be opened.
-    pub(super) fn recover_from_full_disk(
-        &self,
-        config: &DatabaseConfig,
-        write_error: &StorageError,
-        mut is_retry: bool,
-    ) -> Result<(), StorageError> {
+    /// `cause` if the store is closed meanwhile; otherwise, the reason why the database can't be opened.
+    pub(super) fn recover_from_full_disk(&self, cause: &StorageError, mut is_retry: bool) -> Result<(), StorageError> {
+        let config = &self.config;
         if !is_retry {
             let (path, free_bytes) = (config.path.display(), config.data_dir.free_bytes().ok());
-            tracing::error!(%path, free_bytes, error = %write_error, "disk full: log writes are paused");
+            tracing::error!(%path, free_bytes, error = %cause, "disk full: log writes are paused");
         }
         self.state.lock().is_disk_full = true;
         let result = loop {
             config.data_dir.release_reserve();
-            if !self.wait_for_space(config, is_retry) {
-                break Err(write_error.clone());
+            if !self.wait_for_space(is_retry) {
+                break Err(cause.clone());
             }
-            match self.reopen_database(config) {
-                Err(OpenError::DiskFull { .. }) => is_retry = true,
+            match self.reopen_database() {
+                Err(OpenError::DiskFull(..)) => is_retry = true,
                 result => break result.map_err(|error| StorageError::failed("reopen the log in", &config.path, error)),
             }
         };
@@ -95,10 +91,10 @@ impl Shared {
         tracing::info!("log writes resumed");
     }
 
-    /// Waits until the file system reports space. A retry waits in any case, because the last report was wrong. Returns
-    /// false if the store is closed first.
-    fn wait_for_space(&self, config: &DatabaseConfig, mut is_retry: bool) -> bool {
-        while std::mem::take(&mut is_retry) || !config.has_space() {
+    /// Waits until the file system reports space. A retry always waits at least once, because the previous report was
+    /// wrong. Returns false if the store is closed first.
+    fn wait_for_space(&self, mut is_retry: bool) -> bool {
+        while std::mem::take(&mut is_retry) || !self.config.has_space() {
             let mut state = self.state.lock();
             if state.is_closing {
                 return false;
@@ -108,7 +104,7 @@ impl Shared {
         true
     }
 
-    fn reopen_database(&self, config: &DatabaseConfig) -> Result<(), OpenError> {
+    fn reopen_database(&self) -> Result<(), OpenError> {
         let database = self.state.lock().database.take();
         if let Some(database) = database {
             // The database can't be opened again while a read still uses it.
@@ -117,7 +113,7 @@ impl Shared {
             }
             database.stop_background_work();
         }
-        let database = config.open(true)?;
+        let database = self.config.open(true)?;
         self.state.lock().database = Some(Arc::new(database));
         Ok(())
     }

@@ -11,14 +11,14 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use super::{error::StorageError, record::Record};
+use super::{encoding::Record, error::StorageError};
 
 /// The memory that an entry in the tail needs in addition to its bytes.
-const RECORD_OVERHEAD_BYTES: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug)]
-struct TailRecord {
-    record: Record,
+struct TailEntry {
+    entry: Record,
     /// The sequence number of the write that puts the entry on disk.
     sequence: u64,
 }
@@ -30,14 +30,14 @@ pub(super) struct LogState {
     next: u64,
     is_purged: bool,
     durable_end: u64,
-    tail: VecDeque<TailRecord>,
+    tail: VecDeque<TailEntry>,
     tail_bytes: usize,
     tail_max_bytes: usize,
 }
 
 /// The locations of the entries in a range.
 #[derive(Debug)]
-pub(super) struct RecordLocations {
+pub(super) struct EntryLocations {
     /// The first entries, which must be read from disk.
     pub(super) disk: Range<u64>,
     /// The remaining entries, which are in memory.
@@ -45,16 +45,15 @@ pub(super) struct RecordLocations {
 }
 
 impl LogState {
-    /// Creates an empty log that starts at `start`. `is_purged` tells whether entries before it were purged.
+    /// Creates an empty log that starts at `start`. `is_purged` is true if entries before it were purged.
     pub(super) fn new(start: u64, is_purged: bool, tail_max_bytes: usize) -> Self {
         Self {
             start,
             next: start,
             is_purged,
             durable_end: start,
-            tail: VecDeque::new(),
-            tail_bytes: 0,
             tail_max_bytes,
+            ..Self::default()
         }
     }
 
@@ -63,7 +62,7 @@ impl LogState {
         self.start..self.next
     }
 
-    /// Returns whether entries before the start were purged. If so, the first entry of an empty log must be at the
+    /// Returns true if entries before the start were purged. If so, the first entry of an empty log must be at the
     /// start.
     pub(super) fn is_purged(&self) -> bool {
         self.is_purged
@@ -74,22 +73,20 @@ impl LogState {
         self.durable_end
     }
 
-    /// Appends the entries of write number `sequence`. Returns whether this moved the start of the log. An empty
+    /// Appends the entries of write number `sequence`. Returns true if this moved the start of the log. An empty
     /// log from which nothing was purged may start at any index.
     ///
     /// # Errors
     /// [`StorageError::Order`] if the entries don't follow the last one or each other. None of them is appended then.
-    pub(super) fn append(&mut self, records: &[Record], sequence: u64) -> Result<bool, StorageError> {
-        let Some(first) = records.first() else { return Ok(false) };
+    pub(super) fn append(&mut self, entries: &[Record], sequence: u64) -> Result<bool, StorageError> {
+        let Some(first) = entries.first() else { return Ok(false) };
         let is_new = self.start == self.next && !self.is_purged;
         let moves_start = is_new && first.index != self.start;
         let expected = if is_new { first.index } else { self.next };
-        for (expected, record) in (expected..).zip(records) {
-            if record.index != expected || record.index == u64::MAX {
-                return Err(StorageError::Order {
-                    expected,
-                    found: record.index,
-                });
+        for (expected, entry) in (expected..).zip(entries) {
+            if entry.index != expected || entry.index == u64::MAX {
+                let found = entry.index;
+                return Err(StorageError::Order { expected, found });
             }
         }
         if is_new {
@@ -97,16 +94,16 @@ impl LogState {
             self.next = first.index;
             self.durable_end = first.index;
         }
-        for record in records {
-            self.push(record.clone(), sequence);
+        for entry in entries {
+            self.push(entry.clone(), sequence);
         }
         self.evict();
         Ok(moves_start)
     }
 
     /// Appends an entry that was read from disk.
-    pub(super) fn load(&mut self, record: Record) {
-        self.push(record, 0);
+    pub(super) fn load(&mut self, entry: Record) {
+        self.push(entry, 0);
         self.durable_end = self.next;
         self.evict();
     }
@@ -114,8 +111,8 @@ impl LogState {
     /// Removes all entries from `from` on, and returns their indexes.
     pub(super) fn truncate_from(&mut self, from: u64) -> Range<u64> {
         let removed_range = from.clamp(self.start, self.next)..self.next;
-        while let Some(entry) = self.tail.pop_back_if(|entry| entry.record.index >= from) {
-            self.tail_bytes -= memory_bytes(&entry.record);
+        while let Some(item) = self.tail.pop_back_if(|item| item.entry.index >= from) {
+            self.tail_bytes -= memory_bytes(&item.entry);
         }
         self.next = removed_range.start;
         self.durable_end = self.durable_end.min(self.next);
@@ -125,8 +122,8 @@ impl LogState {
     /// Removes all entries through `through`, which may be beyond the last one. Returns the removed indexes.
     pub(super) fn purge_through(&mut self, through: u64) -> Range<u64> {
         let removed_range = self.start..(through + 1).max(self.start);
-        while let Some(entry) = self.tail.pop_front_if(|entry| entry.record.index <= through) {
-            self.tail_bytes -= memory_bytes(&entry.record);
+        while let Some(item) = self.tail.pop_front_if(|item| item.entry.index <= through) {
+            self.tail_bytes -= memory_bytes(&item.entry);
         }
         self.start = removed_range.end;
         self.next = self.next.max(self.start);
@@ -137,74 +134,74 @@ impl LogState {
 
     /// Marks all writes through `sequence` as durable.
     pub(super) fn mark_durable(&mut self, sequence: u64) {
-        let pending = self.tail.iter().rev().take_while(|entry| entry.sequence > sequence);
+        let pending = self.tail.iter().rev().take_while(|item| item.sequence > sequence);
         self.durable_end = self.next - pending.count() as u64;
         self.evict();
     }
 
     /// Locates the entries of a range. Includes at most `max_bytes` from the tail, but at least one entry in total.
-    pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> RecordLocations {
+    pub(super) fn find(&self, range: &Range<u64>, max_bytes: usize) -> EntryLocations {
         let range = range.start.max(self.start)..range.end.min(self.next);
         let tail_start = self.tail_start();
         let disk = range.start..range.end.min(tail_start);
         let mut tail = Vec::new();
         let mut bytes = 0;
         let offset = usize::try_from(range.start.saturating_sub(tail_start)).unwrap_or(usize::MAX);
-        for TailRecord { record, .. } in self.tail.iter().skip(offset) {
-            bytes += record.bytes.len();
+        for TailEntry { entry, .. } in self.tail.iter().skip(offset) {
+            bytes += entry.bytes.len();
             let is_first = tail.is_empty() && disk.is_empty();
-            if record.index >= range.end || (bytes > max_bytes && !is_first) {
+            if entry.index >= range.end || (bytes > max_bytes && !is_first) {
                 break;
             }
-            tail.push(record.clone());
+            tail.push(entry.clone());
         }
-        RecordLocations { disk, tail }
+        EntryLocations { disk, tail }
     }
 
     fn tail_start(&self) -> u64 {
         self.next - self.tail.len() as u64
     }
 
-    fn push(&mut self, record: Record, sequence: u64) {
-        self.tail_bytes += memory_bytes(&record);
-        self.next = record.index + 1;
-        self.tail.push_back(TailRecord { record, sequence });
+    fn push(&mut self, entry: Record, sequence: u64) {
+        self.tail_bytes += memory_bytes(&entry);
+        self.next = entry.index + 1;
+        self.tail.push_back(TailEntry { entry, sequence });
     }
 
     /// Removes the oldest entries from the tail while it is too large, but only those that are on disk.
     fn evict(&mut self) {
         while self.tail_bytes > self.tail_max_bytes && self.tail_start() < self.durable_end {
             let Some(oldest) = self.tail.pop_front() else { break };
-            self.tail_bytes -= memory_bytes(&oldest.record);
+            self.tail_bytes -= memory_bytes(&oldest.entry);
         }
     }
 }
 
-fn memory_bytes(record: &Record) -> usize {
-    record.bytes.len() + RECORD_OVERHEAD_BYTES
+fn memory_bytes(entry: &Record) -> usize {
+    entry.bytes.len() + ENTRY_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn records(range: Range<u64>) -> Vec<Record> {
+    fn entries(range: Range<u64>) -> Vec<Record> {
         range
             .map(|index| Record {
                 index,
-                bytes: format!("record {index}").into(),
+                bytes: format!("entry #{index}").into(),
             })
             .collect()
     }
 
-    fn indexes(locations: &RecordLocations) -> Vec<u64> {
-        locations.tail.iter().map(|record| record.index).collect()
+    fn indexes(locations: &EntryLocations) -> Vec<u64> {
+        locations.tail.iter().map(|entry| entry.index).collect()
     }
 
     #[test]
-    fn appended_records_are_readable_before_sync() {
+    fn appended_entries_are_readable_before_sync() {
         let mut log = LogState::new(0, false, usize::MAX);
-        assert!(matches!(log.append(&records(0..3), 1), Ok(false)));
+        assert!(matches!(log.append(&entries(0..3), 1), Ok(false)));
         assert_eq!((log.range(), log.durable_end()), (0..3, 0));
         assert_eq!(indexes(&log.find(&(0..9), usize::MAX)), [0, 1, 2]);
         log.mark_durable(1);
@@ -212,10 +209,10 @@ mod tests {
     }
 
     #[test]
-    fn tail_evicts_oldest_durable_records() {
+    fn tail_evicts_oldest_durable_entries() {
         let mut log = LogState::new(0, false, 0);
-        log.append(&records(0..3), 1).unwrap();
-        log.append(&records(3..5), 2).unwrap();
+        log.append(&entries(0..3), 1).unwrap();
+        log.append(&entries(3..5), 2).unwrap();
         assert!(log.find(&(0..5), usize::MAX).disk.is_empty());
         log.mark_durable(1);
         let locations = log.find(&(0..5), usize::MAX);
@@ -223,11 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn sync_of_truncated_records_does_not_cover_replacements() {
+    fn sync_of_truncated_entries_does_not_cover_replacements() {
         let mut log = LogState::new(0, false, 0);
-        log.append(&records(0..5), 1).unwrap();
+        log.append(&entries(0..5), 1).unwrap();
         assert_eq!(log.truncate_from(2), 2..5);
-        log.append(&records(2..4), 3).unwrap();
+        log.append(&entries(2..4), 3).unwrap();
         log.mark_durable(1);
         assert_eq!(log.durable_end(), 2);
         assert_eq!(indexes(&log.find(&(2..9), usize::MAX)), [2, 3]);
@@ -238,11 +235,11 @@ mod tests {
     #[test]
     fn truncation_below_tail_empties_tail() {
         let mut log = LogState::new(0, false, 0);
-        log.append(&records(0..5), 1).unwrap();
+        log.append(&entries(0..5), 1).unwrap();
         log.mark_durable(1);
         assert_eq!(log.truncate_from(2), 2..5);
         assert_eq!(log.find(&(0..9), usize::MAX).disk, 0..2);
-        log.append(&records(2..3), 3).unwrap();
+        log.append(&entries(2..3), 3).unwrap();
         let locations = log.find(&(0..9), usize::MAX);
         assert_eq!((locations.disk.clone(), indexes(&locations)), (0..2, vec![2]));
     }
@@ -250,8 +247,8 @@ mod tests {
     #[test]
     fn append_with_gap_is_rejected() {
         let mut log = LogState::new(0, false, usize::MAX);
-        log.append(&records(0..2), 1).unwrap();
-        let mut with_gap = records(2..5);
+        log.append(&entries(0..2), 1).unwrap();
+        let mut with_gap = entries(2..5);
         with_gap.remove(1);
         assert!(matches!(
             log.append(&with_gap, 2),
@@ -263,33 +260,33 @@ mod tests {
     #[test]
     fn append_continues_after_purge_beyond_end() {
         let mut log = LogState::new(0, false, usize::MAX);
-        log.append(&records(0..5), 1).unwrap();
+        log.append(&entries(0..5), 1).unwrap();
         assert_eq!(log.purge_through(9), 0..10);
         assert_eq!((log.range(), log.durable_end()), (10..10, 10));
         assert!(matches!(
-            log.append(&records(11..12), 2),
+            log.append(&entries(11..12), 2),
             Err(StorageError::Order {
                 expected: 10,
                 found: 11
             })
         ));
-        assert!(matches!(log.append(&records(10..12), 2), Ok(false)));
+        assert!(matches!(log.append(&entries(10..12), 2), Ok(false)));
         assert_eq!(log.range(), 10..12);
     }
 
     #[test]
     fn unpurged_empty_log_starts_at_any_index() {
         let mut log = LogState::new(0, false, usize::MAX);
-        assert!(matches!(log.append(&records(2..4), 1), Ok(true)));
+        assert!(matches!(log.append(&entries(2..4), 1), Ok(true)));
         assert_eq!(log.range(), 2..4);
         assert_eq!(log.purge_through(1), 2..2);
         assert_eq!(log.range(), 2..4);
     }
 
     #[test]
-    fn limited_read_returns_at_least_one_record() {
+    fn limited_read_returns_at_least_one_entry() {
         let mut log = LogState::new(0, false, usize::MAX);
-        log.append(&records(0..5), 1).unwrap();
+        log.append(&entries(0..5), 1).unwrap();
         assert_eq!(indexes(&log.find(&(1..5), 1)), [1]);
         assert_eq!(indexes(&log.find(&(1..5), 16)), [1, 2]);
         assert_eq!(indexes(&log.find(&(5..9), 16)), [0_u64; 0]);

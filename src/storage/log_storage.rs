@@ -5,9 +5,9 @@ use std::{fmt::Debug, ops::Range};
 use bytes::Bytes;
 
 use super::{
+    encoding::{Marker, Record},
     error::StorageError,
     log_writer::Done,
-    record::{Marker, Record},
 };
 
 /// A log of opaque entries, with markers. Writes are readable immediately, and reach the disk in the order of the
@@ -18,7 +18,7 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     ///
     /// If the entries would leave a gap or overlap, none is appended, and `done` receives [`StorageError::Order`]. An
     /// empty log from which nothing was purged may start at any index.
-    fn append(&self, records: Vec<Record>, done: Done);
+    fn append(&self, entries: Vec<Record>, done: Done);
 
     /// Writes a marker. Without `done`, the marker becomes durable only with the next synced write.
     /// [`Marker::Purged`] is rejected.

@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 
 use super::{
     data_dir::{self, DataDir, LOG_FORMAT},
-    database::RecordReader,
+    database::EntryReader,
     durable,
+    encoding::{Marker, Record},
     error::{Context as _, OpenError, StorageError},
     full_disk::DatabaseConfig,
-    log_state::RecordLocations,
+    log_state::EntryLocations,
     log_storage::LogStorage,
     log_writer::{Done, Operation, Shared, State},
-    record::{Marker, Record},
 };
 
 /// The start of the first line of the `log-format` file, which is followed by [`FORMAT`].
@@ -69,8 +69,6 @@ pub struct LogStore(Arc<Inner>);
 struct Inner {
     shared: Arc<Shared>,
     writer: Mutex<Option<JoinHandle<()>>>,
-    /// Keeps the directory locked.
-    _data_dir: DataDir,
 }
 
 impl std::fmt::Debug for LogStore {
@@ -126,16 +124,13 @@ impl LogStore {
             durable::write_atomically(data_dir.path(), LOG_FORMAT, text.as_bytes()).context("write", &format_path)?;
         }
 
-        let shared = Arc::new(Shared::new(state, Box::new(on_fatal)));
+        let shared = Arc::new(Shared::new(state, config, Box::new(on_fatal)));
         let writer = thread::Builder::new().name("log-writer".to_owned()).spawn({
             let shared = Arc::clone(&shared);
-            move || shared.run_writer(&config)
+            move || shared.run_writer()
         });
-        Ok(Self(Arc::new(Inner {
-            shared,
-            writer: Mutex::new(Some(writer.context("start the log writer for", data_dir.path())?)),
-            _data_dir: data_dir.clone(),
-        })))
+        let writer = Mutex::new(Some(writer.context("start the log writer for", data_dir.path())?));
+        Ok(Self(Arc::new(Inner { shared, writer })))
     }
 
     /// Returns the last index that was purged.
@@ -163,13 +158,13 @@ impl LogStore {
 }
 
 impl LogStorage for LogStore {
-    fn append(&self, records: Vec<Record>, done: Done) {
+    fn append(&self, entries: Vec<Record>, done: Done) {
         // The result can be ignored: errors are also reported to the `done` callback.
         let _ = self.0.shared.submit(Some(done), |state| {
-            let moves_start = state.log.append(&records, state.next_sequence)?;
+            let moves_start = state.log.append(&entries, state.next_sequence)?;
             let new_start = moves_start.then_some(state.log.range().start);
             state.deleted_before = state.deleted_before.min(state.log.range().start);
-            Ok(Some(Operation::Append { records, new_start }))
+            Ok(Some(Operation::Append { entries, new_start }))
         });
     }
 
@@ -223,9 +218,9 @@ impl LogStorage for LogStore {
         }
         let database = state.database.clone().ok_or(StorageError::Closed)?;
         // The view of the database must match the entries in memory, so it is created under the same lock.
-        let reader = database.records(locations.disk.clone());
+        let reader = database.entries(locations.disk.clone());
         drop(state);
-        read_records(reader, locations, max_bytes).inspect_err(|error| self.0.shared.fail(error))
+        read_entries(reader, locations, max_bytes).inspect_err(|error| self.0.shared.fail(error))
     }
 
     fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError> {
@@ -260,20 +255,20 @@ impl Drop for Inner {
     }
 }
 
-fn read_records(
-    mut reader: RecordReader<'_>,
-    locations: RecordLocations,
+fn read_entries(
+    mut reader: EntryReader<'_>,
+    locations: EntryLocations,
     max_bytes: usize,
 ) -> Result<Vec<Record>, StorageError> {
     let read_next = |_| reader.next()?.ok_or_else(|| reader.corrupt("entry is missing"));
-    let (mut records, mut bytes) = (Vec::new(), 0);
-    for record in locations.disk.map(read_next).chain(locations.tail.into_iter().map(Ok)) {
-        let record = record?;
-        bytes += record.bytes.len();
-        if bytes > max_bytes && !records.is_empty() {
+    let (mut entries, mut bytes) = (Vec::new(), 0);
+    for entry in locations.disk.map(read_next).chain(locations.tail.into_iter().map(Ok)) {
+        let entry = entry?;
+        bytes += entry.bytes.len();
+        if bytes > max_bytes && !entries.is_empty() {
             break;
         }
-        records.push(record);
+        entries.push(entry);
     }
-    Ok(records)
+    Ok(entries)
 }

@@ -14,10 +14,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::{
     LogStats,
     database::{self, Database},
+    encoding::{Marker, Record},
     error::StorageError,
     full_disk::DatabaseConfig,
     log_state::LogState,
-    record::{Marker, Record},
 };
 
 // Callers block while the queue is at one of these limits.
@@ -30,11 +30,11 @@ const BATCH_MAX_BYTES: usize = 8 << 20;
 const OVERHEAD_BYTES: usize = 64;
 /// The queue length at which a batch is written even if no write needs a sync.
 const DEFERRED_MAX_WRITES: usize = 64;
-/// The maximum delay of writes that need no sync. After a `kill -9`, a node must know what was committed 50 ms before.
+/// The maximum delay of writes that need no sync. After a `kill -9`, the commit marker must be at most 50 ms stale.
 const DEFERRED_MAX_DELAY: Duration = Duration::from_millis(40);
 // Each deleted range slows down reads a little, so purged entries are only deleted once there are this many of them, or
 // once this many bytes have been written since the last deletion.
-const DELETE_AFTER_RECORDS: u64 = 8_192;
+const DELETE_AFTER_ENTRIES: u64 = 8_192;
 const DELETE_AFTER_BYTES: usize = 16 << 20;
 
 /// A callback that receives the result of a write after the sync. It runs on the writer thread, so it must be fast and
@@ -47,7 +47,7 @@ type OnFatal = Box<dyn Fn(StorageError) + Send + Sync>;
 /// A change to the database. `new_start` is the first index of the log after the change.
 pub(super) enum Operation {
     Append {
-        records: Vec<Record>,
+        entries: Vec<Record>,
         new_start: Option<u64>,
     },
     Truncate(Range<u64>),
@@ -68,7 +68,7 @@ struct QueuedWrite {
 }
 
 impl QueuedWrite {
-    /// Returns whether the write must be synced now. A purge has no callback, but must be durable before files are
+    /// Returns true if the write must be synced now. A purge has no callback, but must be durable before files are
     /// deleted.
     fn needs_sync(&self) -> bool {
         self.done.is_some() || matches!(self.operation, Operation::Purge { .. })
@@ -117,9 +117,9 @@ impl State {
         }
         let start = database.start()?;
         state.log = LogState::new(start, state.markers[Marker::Purged as usize].is_some(), tail_max_bytes);
-        let mut reader = database.records(start..u64::MAX);
-        while let Some(record) = reader.next()? {
-            state.log.load(record);
+        let mut reader = database.entries(start..u64::MAX);
+        while let Some(entry) = reader.next()? {
+            state.log.load(entry);
         }
         drop(reader);
         state.deleted_before = database.first_on_disk()?.unwrap_or(start).min(start);
@@ -157,8 +157,8 @@ impl State {
     /// Returns the purged entries to delete from disk now. The range is empty until enough have accumulated.
     pub(super) fn take_delete_range(&mut self) -> Range<u64> {
         let start = self.log.range().start;
-        let records = start.saturating_sub(self.deleted_before);
-        if records < DELETE_AFTER_RECORDS && self.bytes_since_deletion < DELETE_AFTER_BYTES {
+        let entries = start.saturating_sub(self.deleted_before);
+        if entries < DELETE_AFTER_ENTRIES && self.bytes_since_deletion < DELETE_AFTER_BYTES {
             return 0..0;
         }
         self.bytes_since_deletion = 0;
@@ -167,7 +167,7 @@ impl State {
 
     fn enqueue(&mut self, operation: Operation, done: Option<Done>) {
         let bytes = match &operation {
-            Operation::Append { records, .. } => records.iter().map(|record| record.bytes.len() + OVERHEAD_BYTES).sum(),
+            Operation::Append { entries, .. } => entries.iter().map(|entry| entry.bytes.len() + OVERHEAD_BYTES).sum(),
             Operation::SetMarker(_, bytes) | Operation::Purge { marker: bytes, .. } => bytes.len(),
             Operation::Truncate(_) => 0,
         };
@@ -222,15 +222,18 @@ pub(super) struct Shared {
     pub(super) wake_writer: Condvar,
     /// Signals that there may be space in the queue, or that the database is open again.
     pub(super) wake_callers: Condvar,
+    /// Also keeps the data directory locked.
+    pub(super) config: DatabaseConfig,
     on_fatal: OnFatal,
 }
 
 impl Shared {
-    pub(super) fn new(state: State, on_fatal: OnFatal) -> Self {
+    pub(super) fn new(state: State, config: DatabaseConfig, on_fatal: OnFatal) -> Self {
         Self {
             state: Mutex::new(state),
             wake_writer: Condvar::new(),
             wake_callers: Condvar::new(),
+            config,
             on_fatal,
         }
     }
@@ -287,7 +290,7 @@ impl Shared {
     }
 
     /// Runs the writer thread until the store is closed and everything is written, or until the first failure.
-    pub(super) fn run_writer(&self, config: &DatabaseConfig) {
+    pub(super) fn run_writer(&self) {
         database::disable_perf_counters();
         let mut batch = Vec::new();
         while let Some(mut state) = self.wait_for_batch() {
@@ -296,7 +299,7 @@ impl Shared {
             drop(state);
             self.wake_callers.notify_all();
 
-            let result = self.write_with_retry(config, &batch, sync);
+            let result = self.write_with_retry(&batch, sync);
             let mut state = self.state.lock();
             state.batch_queued_at = None;
             if let Some(last) = batch.last().filter(|_| sync && result.is_ok()) {
@@ -335,11 +338,11 @@ impl Shared {
     }
 
     /// Writes a batch. If the disk is full, waits for space and writes it again.
-    fn write_with_retry(&self, config: &DatabaseConfig, batch: &[QueuedWrite], sync: bool) -> Result<(), StorageError> {
+    fn write_with_retry(&self, batch: &[QueuedWrite], sync: bool) -> Result<(), StorageError> {
         let mut result = self.write(batch, sync);
         let mut is_retry = false;
         while let Some(error) = result.as_ref().err().filter(|error| error.is_disk_full()) {
-            self.recover_from_full_disk(config, error, is_retry)?;
+            self.recover_from_full_disk(error, is_retry)?;
             is_retry = true;
             result = self.write(batch, sync);
         }
@@ -355,11 +358,11 @@ impl Shared {
         let mut delete_before = None;
         for write in writes {
             match &write.operation {
-                Operation::Append { records, new_start } => {
+                Operation::Append { entries, new_start } => {
                     if let Some(start) = new_start {
                         batch.put_start(*start);
                     }
-                    records.iter().for_each(|record| batch.put(record));
+                    entries.iter().for_each(|entry| batch.put(entry));
                 }
                 Operation::Truncate(range) => batch.delete(range),
                 Operation::Purge {

@@ -5,7 +5,7 @@
 //!   lock               locked with flock while a process uses the directory; contains its process id
 //!   identity           the node and cluster that the directory belongs to (identity.rs)
 //!   log-format         the format of the log; exists once the log has been created (log_store.rs)
-//!   log/               RocksDB database with the log entries and markers (database.rs, record.rs)
+//!   log/               RocksDB database with the log entries and markers (database.rs, encoding.rs)
 //!   reserve            space that is released for the log when the disk is full (data_dir.rs)
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
 //! ```
@@ -18,13 +18,14 @@
 //! There is deliberately no way to salvage a damaged log: the operator removes the member and adds a new one.
 //!
 //! After a failed write or sync, this process writes and confirms nothing more. A full disk is the exception: the log
-//! waits for space, reopens its database and repeats the writes that it hasn't confirmed.
+//! waits for space, reopens its database and retries the unconfirmed writes.
 //!
 //! This module doesn't interpret the bytes that it stores. No other module uses RocksDB.
 
 mod data_dir;
 mod database;
 mod durable;
+mod encoding;
 mod error;
 mod full_disk;
 mod identity;
@@ -32,18 +33,17 @@ mod log_state;
 mod log_storage;
 mod log_store;
 mod log_writer;
-mod record;
 mod snapshot_file;
 mod snapshot_store;
 mod wal;
 
 pub use data_dir::DataDir;
+pub use encoding::{Marker, Record};
 pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;
 pub use log_storage::LogStorage;
 pub use log_store::{LogLimits, LogStats, LogStore};
 pub use log_writer::Done;
-pub use record::{Marker, Record};
 pub use snapshot_file::{SnapshotBytes, SnapshotFile};
 pub use snapshot_store::{ReceivedSnapshot, SnapshotStore, SnapshotWriter};
 

@@ -75,7 +75,7 @@ impl Footer {
         Ok(footer)
     }
 
-    /// Returns whether this is the footer of a body with this checksum.
+    /// Returns true if this is the footer of a body with this checksum.
     pub(super) fn matches(self, body_checksum: u32) -> bool {
         self == Self::new(self.body_bytes, body_checksum)
     }
@@ -84,8 +84,6 @@ impl Footer {
 /// A complete snapshot. Its file stays open, so it remains readable after a newer snapshot has replaced it.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
-    /// The id of the snapshot.
-    pub id: String,
     /// The last log index that the snapshot covers.
     pub index: u64,
     /// The path of the file. The file may have been deleted since.

@@ -2,8 +2,8 @@
 //! durable.
 //!
 //! ```text
-//! snapshots/00000000000000004711-ID.snapshot      complete; gets this name after its sync
-//! snapshots/00000000000000004711-ID.3.partial     incomplete; deleted at startup if a crash left it behind
+//! snapshots/00000000000000004711-state.snapshot   complete; renamed to this after its fsync
+//! snapshots/00000000000000004711-3.partial        incomplete; deleted at startup if a crash left it behind
 //! ```
 
 use std::{
@@ -31,7 +31,6 @@ use super::{
 const EXTENSION: &str = "snapshot";
 /// The number of decimal digits of the log index in a file name. It is padded with zeros, so that names sort by index.
 const INDEX_DIGITS: usize = 20;
-const ID_MAX_BYTES: usize = 100;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// The number of bytes of a deleted file that are freed at once.
 const FREE_STEP_BYTES: u64 = 4 << 20;
@@ -49,7 +48,7 @@ struct Inner {
     latest: Mutex<Option<SnapshotFile>>,
     /// Serializes commits, so that `latest` need not be locked during disk I/O.
     commit_lock: Mutex<()>,
-    /// The number of the next partial file. It distinguishes files with the same id.
+    /// The number of the next partial file. It distinguishes files with the same index.
     next_file_number: AtomicU64,
     data_dir: DataDir,
 }
@@ -69,16 +68,16 @@ impl SnapshotStore {
             let path = entry.context("list", &directory)?.path();
             if path.extension().is_some_and(|extension| extension == PARTIAL) {
                 durable::remove_if_exists(&path).context("remove", &path)?;
-            } else if let Some((index, id)) = parse_name(&path) {
-                snapshots.push((index, id, path));
+            } else if let Some(index) = parse_index(&path) {
+                snapshots.push((index, path));
             }
         }
         snapshots.sort();
         let latest = snapshots
             .pop()
-            .map(|(index, id, path)| open_file(index, id, path))
+            .map(|(index, path)| open_file(index, path))
             .transpose()?;
-        for (_, _, path) in snapshots {
+        for (_, path) in snapshots {
             durable::remove_if_exists(&path).context("remove", &path)?;
         }
         Ok(Self(Arc::new(Inner {
@@ -128,23 +127,17 @@ impl SnapshotStore {
         self.0.latest.lock().clone()
     }
 
-    /// Starts a snapshot of the state at log index `index`. Its id must be unique. It consists of 1 to 100 letters,
-    /// digits, `-`, `_` and `.`, and doesn't start with a dot.
+    /// Starts a snapshot of the state at log index `index`.
     ///
     /// # Errors
-    /// [`StorageError::InvalidOperation`] for an invalid id; [`StorageError::Failed`] if the file can't be created.
-    pub fn create(&self, id: &str, index: u64) -> Result<SnapshotWriter, StorageError> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-        if id.is_empty() || id.len() > ID_MAX_BYTES || id.starts_with('.') || !id.bytes().all(is_allowed) {
-            return Err(StorageError::InvalidOperation("invalid snapshot id"));
-        }
+    /// [`StorageError::Failed`] if the file can't be created.
+    pub fn create(&self, index: u64) -> Result<SnapshotWriter, StorageError> {
         let number = self.0.next_file_number.fetch_add(1, Ordering::Relaxed);
-        let name = format!("{index:0INDEX_DIGITS$}-{id}.{number}.{PARTIAL}");
+        let name = format!("{index:0INDEX_DIGITS$}-{number}.{PARTIAL}");
         let path = self.directory().join(name);
         let file = durable::create_private(&path).map_err(|error| StorageError::failed("create", &path, error))?;
         Ok(SnapshotWriter {
             store: self.clone(),
-            id: id.to_owned(),
             index,
             path,
             file: BufWriter::with_capacity(WRITE_BUFFER_BYTES, Arc::new(file)),
@@ -157,12 +150,12 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// See [`SnapshotStore::create`]. [`StorageError::DamagedSnapshot`] if the file is too short for a snapshot.
-    pub fn receive(&self, id: &str, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
+    pub fn receive(&self, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
         let Some(body_bytes) = size_bytes.checked_sub(FOOTER_BYTES as u64) else {
-            return Err(damaged(id, "file is too short to contain a footer".to_owned()));
+            return Err(damaged("file is too short to contain a footer".to_owned()));
         };
         Ok(ReceivedSnapshot {
-            writer: self.create(id, index)?,
+            writer: self.create(index)?,
             body_bytes,
             footer: Vec::with_capacity(FOOTER_BYTES),
             file: None,
@@ -174,7 +167,7 @@ impl SnapshotStore {
     fn commit(&self, partial: &SnapshotFile) -> Result<SnapshotFile, StorageError> {
         let directory = self.directory();
         let snapshot = SnapshotFile {
-            path: directory.join(format!("{:0INDEX_DIGITS$}-{}.{EXTENSION}", partial.index, partial.id)),
+            path: directory.join(format!("{:0INDEX_DIGITS$}-state.{EXTENSION}", partial.index)),
             ..partial.clone()
         };
         let _guard = self.0.commit_lock.lock();
@@ -192,8 +185,8 @@ impl SnapshotStore {
     }
 }
 
-/// Deletes a snapshot, and frees its space incrementally in the background. While a file system frees a hundred
-/// megabytes at once, the syncs of the log take 20 ms or more.
+/// Deletes a snapshot, and frees its space incrementally in the background. Freeing 100 MB at once stalls the
+/// log's fsyncs for 20 ms or more.
 fn delete(snapshot: SnapshotFile) -> Result<(), StorageError> {
     let path = snapshot.path;
     let file = File::options().write(true).open(&path);
@@ -218,7 +211,6 @@ fn delete(snapshot: SnapshotFile) -> Result<(), StorageError> {
 #[derive(Debug)]
 pub struct SnapshotWriter {
     store: SnapshotStore,
-    id: String,
     index: u64,
     path: PathBuf,
     file: BufWriter<Arc<File>>,
@@ -257,7 +249,6 @@ impl SnapshotWriter {
             .map_err(to_error)?;
         file.sync_all().map_err(to_error)?;
         Ok(SnapshotFile {
-            id: self.id.clone(),
             index: self.index,
             path: self.path.clone(),
             size_bytes: self.body_bytes + FOOTER_BYTES as u64,
@@ -310,14 +301,14 @@ impl ReceivedSnapshot {
         if let Some(file) = &self.file {
             return Ok(file.clone());
         }
-        let (id, size_bytes) = (&self.writer.id, self.body_bytes + FOOTER_BYTES as u64);
+        let size_bytes = self.body_bytes + FOOTER_BYTES as u64;
         let Ok(footer) = self.footer.as_slice().try_into() else {
             let received_bytes = self.writer.body_bytes + self.footer.len() as u64;
-            return Err(damaged(id, format!("received {received_bytes} of {size_bytes} bytes")));
+            return Err(damaged(format!("received {received_bytes} of {size_bytes} bytes")));
         };
-        let footer = Footer::from_bytes(footer, size_bytes).map_err(|problem| damaged(id, problem))?;
+        let footer = Footer::from_bytes(footer, size_bytes).map_err(damaged)?;
         if !footer.matches(self.writer.checksum) {
-            return Err(damaged(id, "checksum mismatch".to_owned()));
+            return Err(damaged("checksum mismatch".to_owned()));
         }
         Ok(self.file.insert(self.writer.finish()?).clone())
     }
@@ -363,21 +354,18 @@ impl Write for ReceivedSnapshot {
     }
 }
 
-fn damaged(id: &str, problem: String) -> StorageError {
-    StorageError::DamagedSnapshot {
-        id: id.to_owned(),
-        problem,
-    }
+fn damaged(problem: String) -> StorageError {
+    StorageError::DamagedSnapshot(problem)
 }
 
-/// Parses the log index and the id in the file name of a complete snapshot.
-fn parse_name(path: &Path) -> Option<(u64, String)> {
+/// Parses the log index in the file name of a complete snapshot. The label after the index is ignored.
+fn parse_index(path: &Path) -> Option<u64> {
     let name = path.file_name()?.to_str()?.strip_suffix(EXTENSION)?.strip_suffix('.')?;
-    let (index, id) = name.split_at_checked(INDEX_DIGITS)?;
-    Some((index.parse().ok()?, id.strip_prefix('-')?.to_owned()))
+    let (index, _label) = name.split_once('-').filter(|(index, _)| index.len() == INDEX_DIGITS)?;
+    index.parse().ok()
 }
 
-fn open_file(index: u64, id: String, path: PathBuf) -> Result<SnapshotFile, OpenError> {
+fn open_file(index: u64, path: PathBuf) -> Result<SnapshotFile, OpenError> {
     let file = File::open(&path).context("read", &path)?;
     let size_bytes = file.metadata().context("read", &path)?.len();
     let mut footer = [0; FOOTER_BYTES];
@@ -386,7 +374,6 @@ fn open_file(index: u64, id: String, path: PathBuf) -> Result<SnapshotFile, Open
     }
     let footer = Footer::from_bytes(&footer, size_bytes).map_err(|error| OpenError::corrupt(path.display(), error))?;
     Ok(SnapshotFile {
-        id,
         index,
         path,
         size_bytes,

@@ -145,7 +145,7 @@ fn record_length(bytes: &[u8]) -> Option<usize> {
     (masked_checksum == u32::from_le_bytes([a, b, c, d])).then_some(HEADER_BYTES + payload.len())
 }
 
-/// Returns whether a logical record starts here, either as a whole or with its first part.
+/// Returns true if a logical record starts here, either as a whole or with its first part.
 fn is_record_start(bytes: &[u8]) -> bool {
     matches!(bytes.get(HEADER_BYTES - 1), Some(1 | 2)) && record_length(bytes).is_some()
 }

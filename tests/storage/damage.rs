@@ -313,10 +313,10 @@ fn purged_log_without_snapshot_is_rejected() {
     log.purge_through(5, Bytes::new()).unwrap();
     let error = verify_no_gap(&log, &snapshots).expect_err("the first six records are missing");
     assert!(error.to_string().contains("there is no snapshot"), "{error}");
-    snapshots.create("short", 4).unwrap().commit().unwrap();
+    snapshots.create(4).unwrap().commit().unwrap();
     let error = verify_no_gap(&log, &snapshots).expect_err("record 5 is missing");
     assert!(error.to_string().contains("ends at index 4"), "{error}");
-    snapshots.create("long", 7).unwrap().commit().unwrap();
+    snapshots.create(7).unwrap().commit().unwrap();
     verify_no_gap(&log, &snapshots).unwrap();
 }
 

@@ -284,7 +284,7 @@ fn log_can_be_closed_while_disk_is_full() {
 fn receive_snapshot(directory: &Path) {
     let snapshots = SnapshotStore::open(&DataDir::open(directory).unwrap()).unwrap();
     let source = snapshots.latest().unwrap();
-    let mut receiver = snapshots.receive("received", 2, source.size_bytes).unwrap();
+    let mut receiver = snapshots.receive(2, source.size_bytes).unwrap();
     std::io::copy(&mut source.bytes(), &mut receiver).unwrap();
     receiver.commit().unwrap();
 }
@@ -297,11 +297,11 @@ fn rename_of_received_snapshot_waits_for_space() {
     }
     let directory = tempfile::tempdir().unwrap();
     let snapshots = || SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
-    snapshots().create("local", 1).unwrap().commit().unwrap();
+    snapshots().create(1).unwrap().commit().unwrap();
     let wrapper = r#"exec strace -f -qq -e trace=/^rename -e inject=/^rename:error=ENOSPC:when=1..2 "$@""#;
     let output = run_child("receive a snapshot", directory.path(), wrapper);
     assert!(output.contains("ENOSPC"), "{output}");
-    assert_eq!(snapshots().latest().unwrap().id, "received", "{output}");
+    assert_eq!(snapshots().latest().unwrap().index, 2, "{output}");
 }
 
 #[test]
@@ -359,7 +359,7 @@ fn lose_power(directory: &Path) {
     data_dir.save_identity(&identity(1)).unwrap();
     for round in 0..POWER_CUTS {
         append(&log, records(round * 10..round * 10 + 10, 1)).unwrap();
-        let mut writer = snapshots.create("snapshot", round).unwrap();
+        let mut writer = snapshots.create(round).unwrap();
         writer.write_all(&[7; 100_000]).unwrap();
         writer.commit().unwrap();
         if round > 2 {
@@ -416,10 +416,10 @@ fn failed_snapshot_keeps_previous_one() {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(directory.path()).unwrap();
     let snapshots = SnapshotStore::open(&data_dir).unwrap();
-    let mut writer = snapshots.create("first", 1).unwrap();
+    let mut writer = snapshots.create(1).unwrap();
     writer.write_all(b"the first").unwrap();
     let first = writer.commit().unwrap();
-    let mut writer = snapshots.create("second", 2).unwrap();
+    let mut writer = snapshots.create(2).unwrap();
     writer.write_all(b"the second").unwrap();
     // Without the folder, neither the rename nor anything after it can succeed.
     let moved_path = directory.path().join("away");
@@ -430,10 +430,10 @@ fn failed_snapshot_keeps_previous_one() {
         "{error:?}"
     );
     std::fs::rename(&moved_path, snapshots.directory()).unwrap();
-    assert_eq!(snapshots.latest().unwrap().id, first.id);
+    assert_eq!(snapshots.latest().unwrap().path, first.path);
     drop((snapshots, data_dir));
     let data_dir = DataDir::open(directory.path()).unwrap();
     let snapshots = SnapshotStore::open(&data_dir).unwrap();
-    assert_eq!(snapshots.latest().unwrap().id, "first");
+    assert_eq!(snapshots.latest().unwrap().index, 1);
     assert!(files(snapshots.directory(), "partial").is_empty());
 }

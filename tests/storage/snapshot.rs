@@ -22,7 +22,7 @@ fn body(index: u64) -> Vec<u8> {
 }
 
 fn write(snapshots: &SnapshotStore, index: u64) -> SnapshotFile {
-    let mut writer = snapshots.create(&format!("id-{index}"), index).unwrap();
+    let mut writer = snapshots.create(index).unwrap();
     for chunk in body(index).chunks(4_321) {
         writer.write_all(chunk).unwrap();
     }
@@ -47,9 +47,9 @@ fn names(snapshots: &SnapshotStore) -> Vec<String> {
 fn snapshot_that_cannot_be_renamed_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
-    let target_name = "00000000000000000005-id-5.snapshot";
+    let target_name = "00000000000000000005-state.snapshot";
     fs::create_dir(snapshots.directory().join(target_name)).unwrap();
-    let mut writer = snapshots.create("id-5", 5).unwrap();
+    let mut writer = snapshots.create(5).unwrap();
     writer.write_all(&body(5)).unwrap();
     writer.commit().unwrap_err();
     assert_eq!(names(&snapshots), [target_name]);
@@ -59,7 +59,7 @@ fn snapshot_that_cannot_be_renamed_is_deleted() {
 fn partially_synced_snapshot_is_not_visible() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
-    let mut writer = snapshots.create("id-5", 5).unwrap();
+    let mut writer = snapshots.create(5).unwrap();
     for chunk in body(5).chunks(43_210) {
         writer.write_all(chunk).unwrap();
         writer.sync_so_far().unwrap();
@@ -80,7 +80,7 @@ fn snapshot_is_unchanged_after_reopening() {
     assert_eq!(read(&written).unwrap(), body(5));
     drop((snapshots, written));
     let latest = open_snapshots(directory.path()).latest().unwrap();
-    assert_eq!((latest.id.as_str(), latest.index), ("id-5", 5));
+    assert_eq!(latest.index, 5);
     assert_eq!(latest.size_bytes, fs::metadata(&latest.path).unwrap().len());
     assert_eq!(read(&latest).unwrap(), body(5));
 }
@@ -89,7 +89,7 @@ fn snapshot_is_unchanged_after_reopening() {
 fn empty_snapshot_is_valid() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
-    let empty = snapshots.create("empty", 0).unwrap().commit().unwrap();
+    let empty = snapshots.create(0).unwrap().commit().unwrap();
     assert_eq!(read(&empty).unwrap(), b"");
     assert_eq!(read(&snapshots.latest().unwrap()).unwrap(), b"");
 }
@@ -113,7 +113,7 @@ fn replaced_snapshot_stays_readable_for_open_readers() {
 fn older_snapshot_never_replaces_newer_one() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
-    let mut late = snapshots.create("late", 1).unwrap();
+    let mut late = snapshots.create(1).unwrap();
     late.write_all(b"overtaken").unwrap();
     write(&snapshots, 2);
     let late = late.commit().unwrap();
@@ -126,7 +126,7 @@ fn older_snapshot_never_replaces_newer_one() {
 fn abandoned_snapshot_leaves_no_file() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = open_snapshots(directory.path());
-    let mut writer = snapshots.create("given-up", 1).unwrap();
+    let mut writer = snapshots.create(1).unwrap();
     writer.write_all(&body(1)).unwrap();
     assert_eq!(names(&snapshots).len(), 1);
     drop(writer);
@@ -211,7 +211,7 @@ fn snapshot_without_footer_is_rejected() {
 
 /// Receives a file as from a peer.
 fn receive(snapshots: &SnapshotStore, bytes: &[u8], size_bytes: u64) -> Result<SnapshotFile, StorageError> {
-    let mut receiver = snapshots.receive("received", 9, size_bytes)?;
+    let mut receiver = snapshots.receive(9, size_bytes)?;
     for chunk in bytes.chunks(10_001) {
         receiver
             .write_all(chunk)
@@ -267,17 +267,16 @@ fn incomplete_or_corrupt_peer_snapshot_is_rejected() {
 }
 
 #[test]
-fn invalid_snapshot_id_is_rejected() {
+fn snapshot_with_same_index_replaces_previous_one() {
     let directory = tempfile::tempdir().unwrap();
+    let path = write(&open_snapshots(directory.path()), 5).path;
+    // Earlier versions used other labels.
+    fs::rename(&path, path.with_file_name("00000000000000000005-term-1.snapshot")).unwrap();
     let snapshots = open_snapshots(directory.path());
-    for id in ["", ".hidden", "../up", "a/b", "a b", "ä", &"x".repeat(101)] {
-        assert!(
-            matches!(snapshots.create(id, 1), Err(StorageError::InvalidOperation(_))),
-            "{id:?}"
-        );
-        assert!(
-            matches!(snapshots.receive(id, 1, 100), Err(StorageError::InvalidOperation(_))),
-            "{id:?}"
-        );
+    for _ in 0..2 {
+        let previous = snapshots.latest().unwrap();
+        write(&snapshots, 5);
+        assert_eq!(names(&snapshots), ["00000000000000000005-state.snapshot"]);
+        assert_eq!(read(&previous).unwrap(), body(5));
     }
 }

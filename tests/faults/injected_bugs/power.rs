@@ -98,7 +98,7 @@ pub(super) fn write_snapshot(folder: &Path) -> Result<(), SetupError> {
     let data_dir = DataDir::open(&disk.join("data"))?;
     data_dir.save_identity(&super::single_node::identity())?;
     let snapshots = SnapshotStore::open(&data_dir)?;
-    let mut writer = snapshots.create("cut", INDEX)?;
+    let mut writer = snapshots.create(INDEX)?;
     writer.write_all(&vec![7; SNAPSHOT_BYTES])?;
     writer.commit()?;
     fs::write(disk.join("unsynced"), "never synced")?;

@@ -77,10 +77,7 @@ impl SingleNode {
 
     /// Bootstraps a cluster of this node alone, unless it has one, and waits until it leads. Returns its term.
     pub(super) async fn wait_until_leader(&self) -> Result<Term, SetupError> {
-        match self.raft.initialize(&[member()]).await {
-            Ok(()) | Err(roster::raft::InitializeError::AlreadyInitialized) => {}
-            Err(error) => return Err(error.into()),
-        }
+        self.raft.initialize(&[member()]).await?;
         let mut leadership = self.raft.leadership();
         let leads = tokio::time::timeout(TIMEOUT, leadership.wait_for(|now| now.lead.is_some())).await;
         let lead = leads.map_err(|_elapsed| "the node didn't become the leader")??.lead;

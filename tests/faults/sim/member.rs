@@ -18,7 +18,7 @@ use roster::{
     model::{ClusterId, Member, NodeId},
     node::{FORMAT_DELAY, Node},
     peer::{self, PeerHandlers},
-    raft::{DiskSpace, InitializeError, Raft},
+    raft::{DiskSpace, Raft, StartError},
     service::{self, Api},
     storage::{DataDir, Identity, SnapshotStore},
     wire::internal::HelloResponse,
@@ -226,7 +226,7 @@ impl Machine {
             && !self.disk.has_log()
         {
             match raft.initialize(&self.initial_members).await {
-                Ok(()) | Err(InitializeError::AlreadyInitialized | InitializeError::ShuttingDown) => {}
+                Ok(()) | Err(StartError::ShuttingDown) => {}
                 Err(error) => return Err(text(error)),
             }
         }

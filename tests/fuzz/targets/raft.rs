@@ -89,8 +89,7 @@ fn head(bytes: &[u8]) -> Verdict {
         let meta = codec::meta_from_proto(meta);
         if let Ok(meta) = &meta {
             assert!(*meta.last_membership.log_id() <= meta.last_log_id);
-            let again =
-                codec::meta_from_proto(codec::meta_to_proto(meta, "id")).expect("encoded snapshot metadata is valid");
+            let again = codec::meta_from_proto(codec::meta_to_proto(meta)).expect("encoded snapshot metadata is valid");
             assert_eq!(again, *meta);
             let members = codec::members_of(meta.last_membership.membership());
             assert!(members.iter().all(|member| !member.name.as_str().is_empty()));
@@ -109,7 +108,7 @@ fn appended(bytes: &[u8]) -> Verdict {
     message(bytes, |sent: internal::AppendResponse| {
         let read = codec::append_response_from_proto(&sent);
         if let Ok(result) = &read {
-            let again = codec::append_response_from_proto(&codec::append_response_to_proto(result));
+            let again = codec::append_response_from_proto(&codec::append_response_to_proto(result, sent.disk_full));
             assert_eq!(again.expect("an encoded response is valid"), *result);
         }
         Verdict::of(&read)
@@ -136,9 +135,9 @@ fn forward(bytes: &[u8]) -> Verdict {
 /// A record in the log of a follower has the same bytes as at the leader.
 fn stored_record(bytes: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(bytes);
-    let read = codec::record_from_bytes(bytes);
+    let read = codec::entry_from_bytes(bytes);
     if let Ok(record) = &read {
-        let again = codec::record_from_bytes(codec::record_to_bytes(record)).expect("an encoded record is valid");
+        let again = codec::entry_from_bytes(codec::entry_to_bytes(record)).expect("an encoded record is valid");
         assert_eq!(format!("{again:?}"), format!("{record:?}"));
     }
     Verdict::of(&read)

@@ -10,15 +10,15 @@ use super::{Verdict, input::Input};
 #[path = "../../../src/storage/durable.rs"]
 #[allow(dead_code, reason = "included from src/")]
 mod durable;
+#[path = "../../../src/storage/encoding.rs"]
+#[allow(dead_code, unreachable_pub, reason = "included from src/")]
+mod encoding;
 #[path = "../../../src/storage/error.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod error;
 #[path = "../../../src/storage/identity.rs"]
 #[allow(unreachable_pub, reason = "included from src/")]
 mod identity;
-#[path = "../../../src/storage/record.rs"]
-#[allow(dead_code, unreachable_pub, reason = "included from src/")]
-mod record;
 #[path = "../../../src/storage/snapshot_file.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
 mod snapshot_file;
@@ -70,10 +70,10 @@ pub(crate) fn run_stored_value(bytes: &[u8]) -> Verdict {
     let Some((key, value)) = bytes.split_first_chunk::<8>() else {
         return Verdict::Rejected;
     };
-    let read = record::decode(key, value);
+    let read = encoding::decode(key, value);
     if let Ok(bytes) = read {
         let mut written = Vec::new();
-        record::encode(&mut written, key, bytes);
+        encoding::encode(&mut written, key, bytes);
         assert_eq!(written, value);
     }
     Verdict::of(&read)
@@ -81,10 +81,10 @@ pub(crate) fn run_stored_value(bytes: &[u8]) -> Verdict {
 
 pub(crate) fn stored_value_seeds() -> Vec<Vec<u8>> {
     let seed = |index: u64, bytes: &[u8]| {
-        let key = record::log_key(index);
-        assert_eq!(record::log_index(&key), Some(index));
+        let key = encoding::log_key(index);
+        assert_eq!(encoding::log_index(&key), Some(index));
         let mut value = Vec::new();
-        record::encode(&mut value, &key, bytes);
+        encoding::encode(&mut value, &key, bytes);
         [key.as_slice(), &value].concat()
     };
     vec![seed(1, b""), seed(u64::MAX, b"what the log holds")]
@@ -115,7 +115,6 @@ pub(crate) fn run_snapshot_file(bytes: &[u8]) -> Verdict {
     file.set_len(0).expect("the file is writable");
     file.write_all_at(&file_bytes, 0).expect("the file is writable");
     let snapshot = SnapshotFile {
-        id: "id".into(),
         index: 1,
         path: "snapshot".into(),
         size_bytes: file_bytes.len() as u64,
