@@ -20,7 +20,7 @@ use tokio_util::{
 };
 
 use super::{
-    Core, DiskSpace, Metrics, ProposeError, ReadIndexError, StartError,
+    Core, DiskSpace, Metrics, ProposeError, StartError,
     apply_progress::ApplyProgress,
     codec,
     disk_space::{self, Disks},

@@ -106,7 +106,7 @@ impl Log {
     }
 
     /// Decodes stored entries. They must be consecutive and begin at `start`.
-    fn decode(&self, start: u64, stored: Vec<storage::Record>) -> io::Result<Vec<LogEntry>> {
+    fn decode(&self, start: u64, stored: Vec<storage::RawEntry>) -> io::Result<Vec<LogEntry>> {
         let stored_indexes: Vec<u64> = stored.iter().map(|entry| entry.index).collect();
         let entries = codec::entries_from_bytes(stored.into_iter().map(|entry| entry.bytes));
         let entries = entries.map_err(|error| self.fatal.report_if_newer_version(error))?;
@@ -283,7 +283,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             let bytes = codec::entry_to_bytes(&entry);
             decoded.push((entry.clone(), bytes.len()));
             let index = entry.log_id.index();
-            encoded.push(storage::Record { index, bytes });
+            encoded.push(storage::RawEntry { index, bytes });
         }
         let done = move |result: Result<(), StorageError>| callback.io_completed(result.map_err(io::Error::other));
         self.store.append(encoded, Box::new(done));

@@ -15,7 +15,7 @@ use rocksdb::{
 };
 
 use super::{
-    encoding::{self, Record, START_KEY},
+    encoding::{self, RawEntry, START_KEY},
     error::{Context as _, Corruption, OpenError, StorageError, is_disk_full_message},
     wal,
 };
@@ -240,7 +240,7 @@ impl EntryReader<'_> {
     ///
     /// # Errors
     /// [`StorageError::Corrupt`] for a damaged or missing entry.
-    pub(super) fn next(&mut self) -> Result<Option<Record>, StorageError> {
+    pub(super) fn next(&mut self) -> Result<Option<RawEntry>, StorageError> {
         if self.is_positioned {
             self.iterator.next();
         } else {
@@ -262,7 +262,7 @@ impl EntryReader<'_> {
         }
         let bytes = Bytes::copy_from_slice(encoding::decode(key, value).map_err(|problem| self.corrupt(problem))?);
         self.next_index += 1;
-        Ok(Some(Record { index, bytes }))
+        Ok(Some(RawEntry { index, bytes }))
     }
 
     /// Returns a corruption error for the next entry.
@@ -273,7 +273,7 @@ impl EntryReader<'_> {
 }
 
 impl Batch<'_> {
-    pub(super) fn put(&mut self, entry: &Record) {
+    pub(super) fn put(&mut self, entry: &RawEntry) {
         let key = encoding::log_key(entry.index);
         encoding::encode(&mut self.buffer, &key, &entry.bytes);
         self.batch.put_cf(self.log, key, &self.buffer);

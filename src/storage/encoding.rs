@@ -23,7 +23,7 @@ const HEADER_BYTES: usize = 5;
 
 /// A log entry: opaque bytes with a log index.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct RawEntry {
     /// The log index.
     pub index: u64,
     /// The contents.

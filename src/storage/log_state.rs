@@ -11,14 +11,14 @@
 
 use std::{collections::VecDeque, ops::Range};
 
-use super::{encoding::Record, error::StorageError};
+use super::{encoding::RawEntry, error::StorageError};
 
 /// The memory that an entry in the tail needs in addition to its bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug)]
 struct TailEntry {
-    entry: Record,
+    entry: RawEntry,
     /// The sequence number of the write that puts the entry on disk.
     sequence: u64,
 }
@@ -41,7 +41,7 @@ pub(super) struct EntryLocations {
     /// The first entries, which must be read from disk.
     pub(super) disk: Range<u64>,
     /// The remaining entries, which are in memory.
-    pub(super) tail: Vec<Record>,
+    pub(super) tail: Vec<RawEntry>,
 }
 
 impl LogState {
@@ -78,7 +78,7 @@ impl LogState {
     ///
     /// # Errors
     /// [`StorageError::Order`] if the entries don't follow the last one or each other. None of them is appended then.
-    pub(super) fn append(&mut self, entries: &[Record], sequence: u64) -> Result<bool, StorageError> {
+    pub(super) fn append(&mut self, entries: &[RawEntry], sequence: u64) -> Result<bool, StorageError> {
         let Some(first) = entries.first() else { return Ok(false) };
         let is_new = self.start == self.next && !self.is_purged;
         let moves_start = is_new && first.index != self.start;
@@ -102,7 +102,7 @@ impl LogState {
     }
 
     /// Appends an entry that was read from disk.
-    pub(super) fn load(&mut self, entry: Record) {
+    pub(super) fn load(&mut self, entry: RawEntry) {
         self.push(entry, 0);
         self.durable_end = self.next;
         self.evict();
@@ -162,7 +162,7 @@ impl LogState {
         self.next - self.tail.len() as u64
     }
 
-    fn push(&mut self, entry: Record, sequence: u64) {
+    fn push(&mut self, entry: RawEntry, sequence: u64) {
         self.tail_bytes += memory_bytes(&entry);
         self.next = entry.index + 1;
         self.tail.push_back(TailEntry { entry, sequence });
@@ -177,7 +177,7 @@ impl LogState {
     }
 }
 
-fn memory_bytes(entry: &Record) -> usize {
+fn memory_bytes(entry: &RawEntry) -> usize {
     entry.bytes.len() + ENTRY_OVERHEAD_BYTES
 }
 
@@ -185,9 +185,9 @@ fn memory_bytes(entry: &Record) -> usize {
 mod tests {
     use super::*;
 
-    fn entries(range: Range<u64>) -> Vec<Record> {
+    fn entries(range: Range<u64>) -> Vec<RawEntry> {
         range
-            .map(|index| Record {
+            .map(|index| RawEntry {
                 index,
                 bytes: format!("entry #{index}").into(),
             })

@@ -5,7 +5,7 @@ use std::{fmt::Debug, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    encoding::{Marker, Record},
+    encoding::{Marker, RawEntry},
     error::StorageError,
     log_writer::Done,
 };
@@ -18,7 +18,7 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     ///
     /// If the entries would leave a gap or overlap, none is appended, and `done` receives [`StorageError::Order`]. An
     /// empty log from which nothing was purged may start at any index.
-    fn append(&self, entries: Vec<Record>, done: Done);
+    fn append(&self, entries: Vec<RawEntry>, done: Done);
 
     /// Writes a marker. Without `done`, the marker becomes durable only with the next synced write.
     /// [`Marker::Purged`] is rejected.
@@ -44,13 +44,13 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// The store is stopped or closed, or an entry is damaged.
-    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError>;
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError>;
 
     /// Like [`LogStorage::read`], but never blocks. Returns `None` if it would have to.
     ///
     /// # Errors
     /// The store is stopped or closed.
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError>;
+    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError>;
 
     /// Returns the indexes of the first and the last entry, whether they are on disk or not.
     fn bounds(&self) -> (Option<u64>, Option<u64>);

@@ -17,7 +17,7 @@ use super::{
     data_dir::{self, DataDir, LOG_FORMAT},
     database::EntryReader,
     durable,
-    encoding::{Marker, Record},
+    encoding::{Marker, RawEntry},
     error::{Context as _, OpenError, StorageError},
     full_disk::DatabaseConfig,
     log_state::EntryLocations,
@@ -158,7 +158,7 @@ impl LogStore {
 }
 
 impl LogStorage for LogStore {
-    fn append(&self, entries: Vec<Record>, done: Done) {
+    fn append(&self, entries: Vec<RawEntry>, done: Done) {
         // The result can be ignored: errors are also reported to the `done` callback.
         let _ = self.0.shared.submit(Some(done), |state| {
             let moves_start = state.log.append(&entries, state.next_sequence)?;
@@ -209,7 +209,7 @@ impl LogStorage for LogStore {
         })
     }
 
-    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError> {
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError> {
         let state = self.0.shared.lock_for_read();
         state.check_running()?;
         let locations = state.log.find(&range, max_bytes);
@@ -223,7 +223,7 @@ impl LogStorage for LogStore {
         read_entries(reader, locations, max_bytes).inspect_err(|error| self.0.shared.fail(error))
     }
 
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError> {
+    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
         let state = self.0.shared.state.lock();
         state.check_running()?;
         let locations = state.log.find(&range, max_bytes);
@@ -259,7 +259,7 @@ fn read_entries(
     mut reader: EntryReader<'_>,
     locations: EntryLocations,
     max_bytes: usize,
-) -> Result<Vec<Record>, StorageError> {
+) -> Result<Vec<RawEntry>, StorageError> {
     let read_next = |_| reader.next()?.ok_or_else(|| reader.corrupt("entry is missing"));
     let (mut entries, mut bytes) = (Vec::new(), 0);
     for entry in locations.disk.map(read_next).chain(locations.tail.into_iter().map(Ok)) {

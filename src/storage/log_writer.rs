@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::{
     LogStats,
     database::{self, Database},
-    encoding::{Marker, Record},
+    encoding::{Marker, RawEntry},
     error::StorageError,
     full_disk::DatabaseConfig,
     log_state::LogState,
@@ -47,7 +47,7 @@ type OnFatal = Box<dyn Fn(StorageError) + Send + Sync>;
 /// A change to the database. `new_start` is the first index of the log after the change.
 pub(super) enum Operation {
     Append {
-        entries: Vec<Record>,
+        entries: Vec<RawEntry>,
         new_start: Option<u64>,
     },
     Truncate(Range<u64>),

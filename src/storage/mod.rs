@@ -38,7 +38,7 @@ mod snapshot_store;
 mod wal;
 
 pub use data_dir::DataDir;
-pub use encoding::{Marker, Record};
+pub use encoding::{Marker, RawEntry};
 pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;
 pub use log_storage::LogStorage;

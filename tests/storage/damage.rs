@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use bytes::Bytes;
 use rocksdb::{DB, Options};
 use roster::storage::{
-    DataDir, LogLimits, LogStorage as _, LogStore, Marker, OpenError, Record, SnapshotStore, verify_no_gap,
+    DataDir, LogLimits, LogStorage as _, LogStore, Marker, OpenError, RawEntry, SnapshotStore, verify_no_gap,
 };
 
 use crate::support::*;
@@ -303,7 +303,7 @@ fn purged_log_without_snapshot_is_rejected() {
     append(
         &log,
         (0..10)
-            .map(|index| Record {
+            .map(|index| RawEntry {
                 index,
                 bytes: Bytes::new(),
             })

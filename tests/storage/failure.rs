@@ -14,14 +14,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use roster::storage::{DataDir, LogStorage as _, LogStore, Marker, Record, SnapshotStore, StorageError, verify_no_gap};
+use roster::storage::{
+    DataDir, LogStorage as _, LogStore, Marker, RawEntry, SnapshotStore, StorageError, verify_no_gap,
+};
 
 use crate::support::*;
 
 const RECORD_BYTES: usize = 16 << 10;
 
-fn large_record(index: u64) -> Record {
-    Record {
+fn large_record(index: u64) -> RawEntry {
+    RawEntry {
         index,
         bytes: vec![u8::try_from(index % 251).unwrap(); RECORD_BYTES].into(),
     }
@@ -318,7 +320,7 @@ fn fail_with_queued_writes(directory: &Path) {
     let (release_tx, _finished_rx) = block_writer(&log, 0);
     // This record fills a whole batch, and exceeds the file size limit.
     let bytes = vec![0; 8 << 20].into();
-    log.append(vec![Record { index: 1, bytes }], Box::new(drop));
+    log.append(vec![RawEntry { index: 1, bytes }], Box::new(drop));
     let (tx, results) = mpsc::channel();
     for index in 2..12 {
         let tx = tx.clone();

@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::StdRng};
-use roster::storage::{LogLimits, LogStorage as _, LogStore, Marker, Record, StorageError};
+use roster::storage::{LogLimits, LogStorage as _, LogStore, Marker, RawEntry, StorageError};
 
 use crate::support::*;
 
@@ -36,11 +36,11 @@ fn new_log_is_empty() {
 fn every_write_survives_restart_and_kill_9() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    let check = |log: &LogStore, expected: &[Record]| {
+    let check = |log: &LogStore, expected: &[RawEntry]| {
         assert_eq!(read_all(log), expected);
         assert_eq!(log.stats().durable_index, expected.last().map(|record| record.index));
     };
-    let survive = |log: LogStore, expected: &[Record]| {
+    let survive = |log: LogStore, expected: &[RawEntry]| {
         check(&log, expected);
         let copy = crash(path);
         check(&open(copy.path()), expected);
@@ -377,7 +377,7 @@ fn purge_frees_disk_space() {
         write_buffer_bytes: 1 << 20,
     };
     let log = open_with(directory.path(), limits);
-    let large_record = |index| Record {
+    let large_record = |index| RawEntry {
         index,
         bytes: vec![u8::try_from(index % 251).unwrap(); 4_000].into(),
     };
@@ -415,7 +415,7 @@ fn random_walk(seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut directory = tempfile::tempdir().unwrap();
     let mut log = open_with(directory.path(), SMALL_LIMITS);
-    let mut model: BTreeMap<u64, Record> = BTreeMap::new();
+    let mut model: BTreeMap<u64, RawEntry> = BTreeMap::new();
     let mut next = 0;
     let mut purged = None;
     for step in 0..300_u16 {

@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use roster::{
     model::{ClusterId, NodeId, NodeName},
-    storage::{DataDir, Identity, LogLimits, LogStorage as _, LogStore, Marker, OpenError, Record, StorageError},
+    storage::{DataDir, Identity, LogLimits, LogStorage as _, LogStore, Marker, OpenError, RawEntry, StorageError},
 };
 
 /// The timeout of every wait.
@@ -33,17 +33,17 @@ pub(crate) const SMALL_LIMITS: LogLimits = LogLimits {
 };
 
 /// Returns a record whose bytes depend only on its index and a generation.
-pub(crate) fn record(index: u64, generation: u8) -> Record {
+pub(crate) fn record(index: u64, generation: u8) -> RawEntry {
     let length = 20 + usize::try_from(index % 90).unwrap();
     let mut bytes = vec![generation; length];
     bytes[..8].copy_from_slice(&index.to_le_bytes());
-    Record {
+    RawEntry {
         index,
         bytes: bytes.into(),
     }
 }
 
-pub(crate) fn records(range: std::ops::Range<u64>, generation: u8) -> Vec<Record> {
+pub(crate) fn records(range: std::ops::Range<u64>, generation: u8) -> Vec<RawEntry> {
     range.map(|index| record(index, generation)).collect()
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn try_open(path: &Path, limits: LogLimits) -> Result<LogStore, OpenE
 }
 
 /// Appends records and waits until they are synced.
-pub(crate) fn append(log: &LogStore, records: Vec<Record>) -> Result<(), StorageError> {
+pub(crate) fn append(log: &LogStore, records: Vec<RawEntry>) -> Result<(), StorageError> {
     let (sender, receiver) = mpsc::channel();
     log.append(records, Box::new(move |result| sender.send(result).unwrap()));
     receiver.recv_timeout(TIMEOUT).unwrap()
@@ -93,7 +93,7 @@ pub(crate) fn block_writer(log: &LogStore, index: u64) -> (mpsc::Sender<()>, mps
     (release_tx, finished_rx)
 }
 
-pub(crate) fn read_all(log: &LogStore) -> Vec<Record> {
+pub(crate) fn read_all(log: &LogStore) -> Vec<RawEntry> {
     log.read(0..u64::MAX, usize::MAX).unwrap()
 }
 

@@ -17,7 +17,7 @@ use roster::{
     model::{LeaseId, LeaseTime, NodeId, Scope, Selector, Term},
     peer::Consensus as _,
     registry::State,
-    storage::{DataDir, LogStorage as _, LogStore, Marker, Record},
+    storage::{DataDir, LogStorage as _, LogStore, Marker, RawEntry},
     watch::{Delivery, Start},
     wire::internal::{
         self, ConfirmLeaderRequest, ForwardCommand, ForwardRequest, forward_failure, forward_request::Request,
@@ -188,7 +188,7 @@ fn confirmed_append_is_synced(folder: &Path) -> TestResult {
     for index in 0..APPENDS {
         let before = log.stats().syncs;
         let (done, confirmed) = mpsc::channel();
-        let record = Record {
+        let record = RawEntry {
             index,
             bytes: Bytes::from_static(b"a record"),
         };

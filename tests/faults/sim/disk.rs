@@ -28,7 +28,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use roster::{
-    storage::{Done, LogStorage, Marker, Record, StorageError},
+    storage::{Done, LogStorage, Marker, RawEntry, StorageError},
     wire::internal::Vote,
 };
 use tokio::{sync::Notify, time::Instant};
@@ -417,7 +417,7 @@ impl SimulatedLog {
 }
 
 impl LogStorage for SimulatedLog {
-    fn append(&self, records: Vec<Record>, done: Done) {
+    fn append(&self, records: Vec<RawEntry>, done: Done) {
         let expected = {
             let inner = self.0.lock();
             let anywhere = inner.view.records.is_empty() && !inner.view.is_purged;
@@ -457,7 +457,7 @@ impl LogStorage for SimulatedLog {
         self.apply_and_queue(Change::Purge(index, purged_marker), None)
     }
 
-    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError> {
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError> {
         let inner = self.0.lock();
         if let Some(error) = inner.stopped.clone() {
             return Err(StorageError::Stopped(Arc::new(error)));
@@ -470,7 +470,7 @@ impl LogStorage for SimulatedLog {
             if !records.is_empty() && bytes > max_bytes {
                 break;
             }
-            records.push(Record {
+            records.push(RawEntry {
                 index,
                 bytes: record.clone(),
             });
@@ -478,7 +478,7 @@ impl LogStorage for SimulatedLog {
         Ok(records)
     }
 
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError> {
+    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
         let recent = range.start + RECENT >= self.0.lock().view.end();
         recent.then(|| self.read(range, max_bytes)).transpose()
     }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use roster::storage::{Done, LogStorage, LogStore, Marker, Record, StorageError};
+use roster::storage::{Done, LogStorage, LogStore, Marker, RawEntry, StorageError};
 
 type Confirmation = Box<dyn FnOnce() + Send>;
 
@@ -53,7 +53,7 @@ pub(super) struct Log {
 }
 
 impl LogStorage for Log {
-    fn append(&self, records: Vec<Record>, done: Done) {
+    fn append(&self, records: Vec<RawEntry>, done: Done) {
         self.store.append(records, self.disk.confirming(done));
     }
 
@@ -74,11 +74,11 @@ impl LogStorage for Log {
         self.store.purge_through(index, purged_marker)
     }
 
-    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Record>, StorageError> {
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError> {
         self.store.read(range, max_bytes)
     }
 
-    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError> {
+    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
         self.store.read_recent(range, max_bytes)
     }
 

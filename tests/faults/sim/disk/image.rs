@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use prost::Message as _;
 use roster::{
-    storage::{Marker, Record},
+    storage::{Marker, RawEntry},
     wire::internal::{LogRecord, PeerLog},
 };
 
@@ -21,7 +21,7 @@ pub(super) struct Image {
 /// A change of the log.
 #[derive(Debug)]
 pub(super) enum Change {
-    Append(Vec<Record>),
+    Append(Vec<RawEntry>),
     Truncate(u64),
     Purge(u64, Bytes),
     Mark(Marker, Bytes),

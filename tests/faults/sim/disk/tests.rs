@@ -5,8 +5,8 @@ use tokio::sync::oneshot;
 
 use super::*;
 
-fn record(index: u64) -> Record {
-    Record {
+fn record(index: u64) -> RawEntry {
+    RawEntry {
         index,
         bytes: Bytes::from(format!("record {index}")),
     }
@@ -109,7 +109,7 @@ async fn replaced_uncommitted_records_are_not_archived() {
         };
         Bytes::from(marked.encode_to_vec())
     };
-    let of_term = |term: u64, index: u64| Record {
+    let of_term = |term: u64, index: u64| RawEntry {
         index,
         bytes: LogRecord {
             term,
