@@ -43,7 +43,7 @@ pub(super) trait Batcher {
     fn leadership_changed(&mut self, leadership: &Leadership);
 }
 
-/// The decision of a [`Batcher`].
+/// The result of [`Batcher::next`].
 pub(super) enum Next<T> {
     /// A batch has started.
     Batch(BoxFuture<'static, T>),
@@ -89,21 +89,21 @@ pub(super) trait Call {
     }
 }
 
-/// A batch starts once the queued calls reach `size`, or after `window_ms` at the latest.
+/// A batch starts once the queued calls reach `size`, or after `window` at the latest.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Threshold {
-    pub(super) size: usize,
-    pub(super) window_ms: u64,
+    size: usize,
+    window: Duration,
+}
+
+impl Threshold {
+    pub(super) const fn new(size: usize, window: Duration) -> Self {
+        Self { size, window }
+    }
 }
 
 /// The sending side of a [`Queue`].
 pub(super) struct Sender<C>(mpsc::Sender<C>);
-
-impl<C> Clone for Sender<C> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
 
 impl<C> Sender<C> {
     /// Queues a call, or fails with `Overloaded` or `ShuttingDown`.
@@ -182,7 +182,7 @@ impl<C: Call> Queue<C> {
     /// Returns when the next batch is ready. Returns `None` if no call waits, or too many batches are in flight.
     pub(super) fn due(&self, in_flight: usize) -> Option<Instant> {
         let &(arrived_at, _) = self.waiting.front()?;
-        let &Threshold { size, window_ms } = self.thresholds.get(in_flight)?;
+        let &Threshold { size, window } = self.thresholds.get(in_flight)?;
         let (target_size, window_start) = match in_flight {
             0 if arrived_at > self.last_completed_at + IDLE_THRESHOLD => (0, arrived_at),
             // Give the last batch's callers time to call again. Otherwise, the callers would split into two groups
@@ -193,7 +193,7 @@ impl<C: Call> Queue<C> {
         let due = if self.size >= target_size {
             arrived_at
         } else {
-            window_start + Duration::from_millis(window_ms)
+            window_start + window
         };
         Some(due).max(self.paused_until)
     }
@@ -271,7 +271,10 @@ mod tests {
 
     use super::*;
 
-    const THRESHOLDS: &[Threshold] = &[Threshold { size: 8, window_ms: 2 }, Threshold { size: 4, window_ms: 5 }];
+    const THRESHOLDS: &[Threshold] = &[
+        Threshold::new(8, Duration::from_millis(2)),
+        Threshold::new(4, Duration::from_millis(5)),
+    ];
 
     impl Call for u32 {}
 

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// The reason why one attempt to call the leader failed. After `Unknown` or `Unspecified`, the call may still be
+/// applied. All other variants guarantee that it won't be.
+pub(super) use crate::wire::internal::forward_failure::Kind as Failure;
 use crate::{
     model::{NodeName, Revision},
     raft::{ProposeError, ReadIndexError},
@@ -49,7 +52,7 @@ pub enum NodeError {
     /// The node's local state is older than the caller accepts, and the node couldn't update it in time.
     #[error("this node's state is {}, but the requested maximum age is {max_age:?}", describe_age(*age))]
     TooStale {
-        /// An upper bound of the state's age. `None` if the node hasn't heard from a quorum since it started.
+        /// An upper bound on the state's age. `None` if the node hasn't heard from a quorum since it started.
         age: Option<Duration>,
         /// The maximum age that the caller accepts.
         max_age: Duration,
@@ -89,23 +92,6 @@ fn describe_age(age: Option<Duration>) -> String {
     age.map_or_else(|| "of unknown age".to_owned(), |age| format!("up to {age:?} old"))
 }
 
-/// The reason why one attempt of a call to the leader failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
-    /// Not applied: this node isn't the leader of the requested term.
-    NotLeader,
-    /// Not applied: there was no quorum before the deadline.
-    NoQuorum,
-    /// Not applied: too many calls are waiting.
-    Overloaded,
-    /// Not applied: the node is shutting down.
-    ShuttingDown,
-    /// Not applied: no quorum of the voters has free disk space.
-    DiskFull,
-    /// The call may still be applied.
-    Unknown,
-}
-
 impl Failure {
     /// Converts the failure to a client error. `call_kind` appears in the message, for example "writes".
     pub(super) fn into_error(self, call_kind: &'static str, leader: Option<NodeName>) -> NodeError {
@@ -115,7 +101,7 @@ impl Failure {
             Self::Overloaded => NodeError::Overloaded { what: call_kind },
             Self::ShuttingDown => NodeError::ShuttingDown,
             Self::DiskFull => NodeError::DiskFull,
-            Self::Unknown => NodeError::LeaderChanged,
+            Self::Unknown | Self::Unspecified => NodeError::LeaderChanged,
         }
     }
 }

@@ -7,13 +7,15 @@ use tracing::Instrument as _;
 use super::{
     Node,
     error::Failure,
-    forwarder::{CALL_TIMEOUT, failure_to_proto, nanos},
+    forwarder::{CALL_TIMEOUT, nanos},
 };
 use crate::{
     model::{LogIndex, NodeId, Term},
     wire::{
         deltas,
-        internal::{ForwardRequest, ForwardResponse, forward_request::Request, forward_response::Response},
+        internal::{
+            ForwardFailure, ForwardRequest, ForwardResponse, forward_request::Request, forward_response::Response,
+        },
         reply,
         request::Write,
     },
@@ -31,18 +33,18 @@ impl Node {
             }
             None => Err(Failure::NotLeader),
         };
-        let response = response.unwrap_or_else(|failure| Response::Failure(failure_to_proto(failure)));
+        let response = response.unwrap_or_else(|failure| Response::Failure(ForwardFailure { kind: failure.into() }));
         ForwardResponse {
             seq,
             response: Some(response),
-            clock_ns: nanos(self.0.clock.now()),
+            clock_ns: nanos(self.now()),
         }
     }
 
     async fn handle_forwarded(&self, from: NodeId, term: Term, request: Request) -> Result<Response, Failure> {
-        let is_leader = self.0.forwarder.term() == term && self.0.forwarder.leader_id() == Some(self.0.node_id);
+        let is_leader = self.term() == term && self.leader_id() == Some(self.node_id());
         match request {
-            Request::ConfirmLeader(_) => match self.0.raft.confirm_leader(term, from) {
+            Request::ConfirmLeader(_) => match self.raft().confirm_leader(term, from) {
                 Some(last) => Ok(Response::ConfirmedThrough(last.0)),
                 None => Err(Failure::NotLeader),
             },
@@ -63,27 +65,24 @@ impl Node {
             Request::ReadIndex(request) => {
                 let index = async {
                     match request.confirmed_through {
-                        Some(last) => self.0.raft.read_index_for(from, term, LogIndex(last)).await,
-                        None => self.0.raft.read_index().await,
+                        Some(last) => self.raft().read_index_for(from, term, LogIndex(last)).await,
+                        None => self.raft().read_index().await,
                     }
                 };
-                match tokio::time::timeout(CALL_TIMEOUT, index).await {
-                    Ok(Ok(index)) => Ok(Response::ReadIndex(index.0)),
-                    Ok(Err(error)) => Err(error.into()),
-                    Err(_elapsed) => Err(Failure::NoQuorum),
-                }
+                let index = tokio::time::timeout(CALL_TIMEOUT, index).await;
+                Ok(Response::ReadIndex(index.map_err(|_| Failure::NoQuorum)??.0))
             }
         }
     }
 
     /// Returns the deadline of a forwarded request on this node's clock, at most `CALL_TIMEOUT` from now.
     fn propose_by(&self, nanos: u64) -> Duration {
-        Duration::from_nanos(nanos).min(self.0.clock.now() + CALL_TIMEOUT)
+        Duration::from_nanos(nanos).min(self.now() + CALL_TIMEOUT)
     }
 }
 
-/// Logs an undecodable forwarded call, which indicates a bug. Returning `Overloaded`
-/// tells the other node that nothing was applied, and keeps it from trying again.
+/// Logs an undecodable forwarded call, which indicates a bug. Returning `Overloaded` tells the other node that nothing
+/// was applied, and stops it from retrying.
 fn decode_failure(from: NodeId, error: &impl Display) -> Failure {
     tracing::error!(node = %from, %error, "cannot decode forwarded call");
     Failure::Overloaded

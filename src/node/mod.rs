@@ -25,37 +25,34 @@ mod status;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
     barrier::{Barrier, BarrierHandle},
-    format::FormatUpgrade,
-    forwarder::{Forwarder, QUORUM_WAIT_TIMEOUT},
+    batch::Sender,
+    forwarder::QUORUM_WAIT_TIMEOUT,
+    leader_clock::LeaderClock,
     proposer::{Proposer, ProposerHandle},
-    renewals::{RenewalMerger, RenewalMergerHandle},
+    renewals::{ClientRenewals, RenewalMerger},
 };
 pub use self::{
     clock::{Clock, MachineClock},
     error::NodeError,
     format::FORMAT_DELAY,
     pins::Pins,
-    status::{NodeStatus, StateHash},
+    renewals::Renewed,
+    status::NodeStatus,
 };
 use crate::{
-    model::{ClusterId, LeaseId, Member, NodeId, NodeName, Position, Revision, Selector, Term, limits::TTL_MIN_MS},
+    model::{ClusterId, Member, NodeId, NodeName, Position, Revision, Selector, Term},
     peer::Peers,
-    raft::Raft,
-    registry::{RenewalOutcome, State},
+    raft::{Leadership, Raft},
+    registry::State,
     watch::{Hub, Start, Watch, WatchError},
     wire::request::{Consistency, ReadOptions, WatchStart},
 };
 
-/// The maximum time until a renewal is either confirmed or reported as unconfirmed.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The renewal timeout for a lease that this node doesn't know. The lease may be missing, or another node may just have
-/// granted it, perhaps with the shortest TTL.
-const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum time that a shutdown waits for a leadership transfer, and then for calls in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -77,7 +74,7 @@ pub struct NodeParts {
     pub clock: Arc<dyn Clock>,
     /// The leader stops proposing if it hasn't heard from a quorum for this long. Set it to the election timeout.
     pub quorum_timeout: Duration,
-    /// The time for which all members must support a newer format before it is used; see [`FORMAT_DELAY`].
+    /// The delay between all members supporting a newer format and the upgrade; see [`FORMAT_DELAY`].
     pub format_delay: Duration,
 }
 
@@ -86,16 +83,11 @@ pub struct NodeParts {
 pub struct Node(Arc<Inner>);
 
 struct Inner {
-    cluster_id: ClusterId,
-    node_id: NodeId,
-    name: NodeName,
-    raft: Raft,
-    hub: Arc<Hub>,
-    peers: Arc<Peers>,
-    clock: Arc<dyn Clock>,
-    forwarder: Forwarder,
+    parts: NodeParts,
+    leadership: watch::Receiver<Leadership>,
+    leader_clock: LeaderClock,
     proposer: ProposerHandle,
-    renewals: RenewalMergerHandle,
+    renewals: Sender<ClientRenewals>,
     barrier: BarrierHandle,
     pins: Arc<Pins>,
     started_at: Duration,
@@ -108,151 +100,83 @@ struct Inner {
 pub struct Read {
     /// The registry's state.
     pub state: State,
-    /// Whether the state may lack acknowledged writes. If false, it reflects all writes that were acknowledged before
-    /// the read.
-    pub stale: bool,
-    /// For stale reads, an upper bound of the state's age. `None` if the age is unknown.
-    pub age: Option<Duration>,
+    /// The consistency guarantee that applies to `state`.
+    pub freshness: Freshness,
 }
 
-/// The result of renewing one lease.
+/// The consistency guarantee of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Renewed {
-    /// The state machine has processed the renewal, with this outcome.
-    Known(RenewalOutcome),
-    /// The renewal wasn't confirmed in time. It may still take effect.
-    Unconfirmed,
+pub enum Freshness {
+    /// The response reflects every write that was acknowledged before the request arrived.
+    Linearizable,
+    /// The response comes from the node's local state. Holds an upper bound on the state's age, if known.
+    Stale(Option<Duration>),
 }
 
 impl Node {
     /// Starts the node's tasks.
     #[must_use]
     pub fn start(parts: NodeParts) -> Self {
-        let NodeParts {
-            cluster_id,
-            node_id,
-            name,
-            raft,
-            hub,
-            peers,
-            clock,
-            quorum_timeout,
-            format_delay,
-        } = parts;
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (proposer_task, proposer) = Proposer::new(raft.clone(), clock.clone(), quorum_timeout);
-        let forwarder = Forwarder::new(node_id, raft.clone(), peers.clone(), proposer.clone(), clock.clone());
-        let format_upgrade = FormatUpgrade {
-            node_id,
-            raft: raft.clone(),
-            hub: hub.clone(),
-            peers: peers.clone(),
-            proposer: proposer.clone(),
-            clock: clock.clone(),
-            delay: format_delay,
-        };
-        let (renewals_task, renewals) = RenewalMerger::new(forwarder.clone());
-        let (barrier_task, barrier) = Barrier::new(forwarder.clone(), hub.clone(), clock.clone());
-        tasks.spawn(proposer_task.run(stop.clone()));
-        tasks.spawn(renewals_task.run(stop.clone()));
-        tasks.spawn(barrier_task.run(stop.clone()));
-        tasks.spawn(format_upgrade.run(stop.clone()));
-        let (pins, started_at) = (Arc::new(Pins::default()), clock.now());
-        tasks.spawn(stop.clone().run_until_cancelled_owned({
-            let (pins, hub) = (pins.clone(), hub.clone());
-            async move { pins.evict_periodically(|| hub.view().state.replaced_bytes()).await }
-        }));
-        Self(Arc::new(Inner {
-            cluster_id,
-            node_id,
-            name,
-            raft,
-            hub,
-            peers,
-            clock,
-            forwarder,
+        let (proposer_task, proposer) = Proposer::new(parts.raft.clone(), parts.clock.clone(), parts.quorum_timeout);
+        let (renewal_queue, renewals) = RenewalMerger::queue();
+        let (read_queue, barrier) = Barrier::queue();
+        let node = Self(Arc::new(Inner {
+            leadership: parts.raft.leadership(),
+            leader_clock: LeaderClock::default(),
             proposer,
             renewals,
             barrier,
-            pins,
-            started_at,
-            stop,
-            tasks,
-        }))
-    }
-
-    /// Renews leases. Returns the revision at which they were renewed, and the results in the order of `ids`. They are
-    /// reported as unconfirmed if the leader doesn't confirm them within 2 s, or within a quarter of the shortest TTL
-    /// among them.
-    pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Vec<Renewed>), NodeError> {
-        let deadline = Instant::now() + self.renewal_timeout(&ids);
-        let count = ids.len();
-        Ok(match self.0.renewals.renew(ids, deadline).await? {
-            Some((results, revision)) => (revision, results.into_iter().map(Renewed::Known).collect()),
-            None => (self.revision(), vec![Renewed::Unconfirmed; count]),
-        })
-    }
-
-    fn renewal_timeout(&self, ids: &[LeaseId]) -> Duration {
-        let view = self.0.hub.view();
-        let timeout = |id: &LeaseId| {
-            view.state
-                .lease(*id)
-                .map_or(UNKNOWN_LEASE_RENEWAL_TIMEOUT, |lease| lease.ttl.as_duration() / 4)
-        };
-        ids.iter()
-            .map(timeout)
-            .min()
-            .unwrap_or(RENEWAL_TIMEOUT)
-            .min(RENEWAL_TIMEOUT)
+            pins: Arc::default(),
+            started_at: parts.clock.now(),
+            stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+            parts,
+        }));
+        let (tasks, pins, hub) = (&node.0.tasks, node.0.pins.clone(), node.hub().clone());
+        let evict_pins = async move { pins.evict_periodically(|| hub.view().state.replaced_bytes()).await };
+        tasks.spawn(proposer_task.run(node.stopping()));
+        tasks.spawn(RenewalMerger::run(node.clone(), renewal_queue));
+        tasks.spawn(Barrier::run(node.clone(), read_queue));
+        tasks.spawn(node.stopping().run_until_cancelled_owned(format::upgrade(node.clone())));
+        tasks.spawn(node.stopping().run_until_cancelled_owned(evict_pins));
+        node
     }
 
     /// Returns a point-in-time view of the registry that is as fresh as `options` require.
     pub async fn read(&self, options: ReadOptions, deadline: Instant) -> Result<Read, NodeError> {
         let deadline = quorum_deadline(deadline);
-        let min_revision = options.min_revision.unwrap_or_default();
-        let Consistency::Stale { max_age } = options.consistency else {
-            self.0.barrier.wait(deadline).await?;
-            let state = self.state();
-            check_revision_reached(min_revision, &state)?;
-            return Ok(Read {
-                state,
-                stale: false,
-                age: None,
-            });
-        };
-        self.refresh_if_needed(min_revision, max_age, deadline).await?;
-        // Read the age before the state: entries that are applied in between can only make the age too large.
-        let age = self.0.barrier.age();
-        Ok(Read {
-            state: self.state(),
-            stale: true,
-            age,
-        })
-    }
-
-    /// Waits on the read barrier if this node's state doesn't satisfy a stale read yet.
-    async fn refresh_if_needed(
-        &self,
-        min_revision: Revision,
-        max_age: Option<Duration>,
-        deadline: Instant,
-    ) -> Result<(), NodeError> {
-        if min_revision > self.revision() {
-            self.0.barrier.wait(deadline).await?;
-            check_revision_reached(min_revision, &self.state())?;
-        }
-        let Some(max_age) = max_age else { return Ok(()) };
-        let is_fresh = |age: Option<Duration>| age.is_some_and(|age| age <= max_age);
-        if !is_fresh(self.0.barrier.age()) {
-            // If this fails, the age check below returns `TooStale`.
-            let _ = self.0.barrier.wait(deadline).await;
-            let age = self.0.barrier.age();
-            if !is_fresh(age) {
-                return Err(NodeError::TooStale { age, max_age });
+        let requested = options.min_revision.unwrap_or_default();
+        if options.consistency == Consistency::Linearizable || requested > self.revision() {
+            self.read_barrier(deadline).await?;
+            let current = self.revision();
+            if requested > current {
+                return Err(NodeError::RevisionInFuture { requested, current });
             }
         }
-        Ok(())
+        let freshness = match options.consistency {
+            Consistency::Linearizable => Freshness::Linearizable,
+            Consistency::Stale { max_age } => {
+                if let Some(max_age) = max_age {
+                    self.ensure_max_age(max_age, deadline).await?;
+                }
+                Freshness::Stale(self.age())
+            }
+        };
+        // Read the state after the age, so that a concurrent apply can only cause the age to be overestimated.
+        let state = self.state();
+        Ok(Read { state, freshness })
+    }
+
+    /// Refreshes the local state if it is older than `max_age`. Fails with `TooStale` if it is still too old.
+    async fn ensure_max_age(&self, max_age: Duration, deadline: Instant) -> Result<(), NodeError> {
+        if self.age().is_some_and(|age| age <= max_age) {
+            return Ok(());
+        }
+        self.refresh_age(deadline).await;
+        match self.age() {
+            Some(age) if age <= max_age => Ok(()),
+            age => Err(NodeError::TooStale { age, max_age }),
+        }
     }
 
     /// Opens a watch. If it starts after a revision that this node hasn't reached, it waits on the read barrier first.
@@ -263,51 +187,46 @@ impl Node {
         let start = match start {
             WatchStart::Snapshot => Start::Snapshot,
             WatchStart::Now => Start::Now,
-            WatchStart::After(position) if position.cluster_id != self.0.cluster_id => Start::OtherCluster,
+            WatchStart::After(position) if position.cluster_id != self.0.parts.cluster_id => Start::OtherCluster,
             WatchStart::After(Position { revision, .. }) => {
                 if revision > self.revision() {
-                    self.0.barrier.wait(quorum_deadline(deadline)).await?;
+                    self.read_barrier(quorum_deadline(deadline)).await?;
                 }
                 Start::After(revision)
             }
         };
-        match self.0.hub.watch(selector, start) {
-            Ok(watch) => Ok(watch),
-            Err(WatchError::TooMany { limit }) => Err(NodeError::TooManyWatches { limit }),
-            Err(WatchError::RevisionInFuture { requested, current }) => {
-                Err(NodeError::RevisionInFuture { requested, current })
-            }
-        }
+        self.hub().watch(selector, start).map_err(|error| match error {
+            WatchError::TooMany { limit } => NodeError::TooManyWatches { limit },
+            WatchError::RevisionInFuture { requested, current } => NodeError::RevisionInFuture { requested, current },
+        })
     }
 
     /// Requests a read index and waits until it is applied, which lowers [`Node::age`]. Ignores failures.
     pub async fn refresh_age(&self, deadline: Instant) {
-        let _ = self.0.barrier.wait(quorum_deadline(deadline)).await;
+        let _ = self.read_barrier(quorum_deadline(deadline)).await;
     }
 
     /// Returns the time since the node started.
     #[must_use]
     pub fn uptime(&self) -> Duration {
-        self.0.clock.now().saturating_sub(self.0.started_at)
+        self.now().saturating_sub(self.0.started_at)
     }
 
-    /// Returns an upper bound of the age of this node's state. Returns `None` if the node hasn't heard from a quorum
-    /// since it started.
-    #[must_use]
-    pub fn age(&self) -> Option<Duration> {
-        self.0.barrier.age()
+    /// Returns the current time on the node's [`Clock`].
+    fn now(&self) -> Duration {
+        self.0.parts.clock.now()
     }
 
     /// Returns the local state, which may be stale.
     #[must_use]
     pub fn state(&self) -> State {
-        self.0.hub.view().state.clone()
+        self.hub().view().state.clone()
     }
 
     /// Returns the revision of the local state.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        self.0.hub.view().state.revision()
+        self.hub().view().state.revision()
     }
 
     /// Returns the states that are pinned for the later pages of lists.
@@ -319,64 +238,58 @@ impl Node {
     /// Returns the id of the cluster.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
-        self.0.cluster_id
+        self.0.parts.cluster_id
     }
 
     /// Returns the id of this node.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.0.node_id
+        self.0.parts.node_id
     }
 
     /// Returns the name of this node.
     #[must_use]
     pub fn name(&self) -> &NodeName {
-        &self.0.name
+        &self.0.parts.name
     }
 
     /// Returns the current term, as far as this node knows.
     #[must_use]
     pub fn term(&self) -> Term {
-        self.0.forwarder.term()
+        self.0.leadership.borrow().term
     }
 
     /// Returns the current leader, if this node knows it.
     #[must_use]
     pub fn leader(&self) -> Option<Arc<Member>> {
-        self.0.forwarder.leader_member()
+        self.0.leadership.borrow().leader_member.clone()
     }
 
     /// Returns the position of a revision in this cluster's history.
     #[must_use]
     pub fn position(&self, revision: Revision) -> Position {
         Position {
-            cluster_id: self.0.cluster_id,
+            cluster_id: self.0.parts.cluster_id,
             revision,
         }
-    }
-
-    /// Returns the members of the cluster, as far as this node knows.
-    #[must_use]
-    pub fn members(&self) -> Vec<Member> {
-        self.0.raft.members()
     }
 
     /// Returns the Raft handle.
     #[must_use]
     pub fn raft(&self) -> &Raft {
-        &self.0.raft
+        &self.0.parts.raft
     }
 
     /// Returns the connections to the other nodes.
     #[must_use]
     pub fn peers(&self) -> &Arc<Peers> {
-        &self.0.peers
+        &self.0.parts.peers
     }
 
     /// Returns the hub that publishes the applied state.
     #[must_use]
     pub fn hub(&self) -> &Arc<Hub> {
-        &self.0.hub
+        &self.0.parts.hub
     }
 
     /// Returns a token that is cancelled when the node starts to shut down. Streams must then close.
@@ -393,7 +306,7 @@ impl Node {
 
     /// Transfers the leadership if this node is the leader and another voter can take over.
     pub async fn transfer_leadership(&self) {
-        self.0.raft.transfer_leadership(DRAIN_TIMEOUT).await;
+        self.raft().transfer_leadership(DRAIN_TIMEOUT).await;
     }
 
     /// Rejects new calls, closes streams, and waits until the calls in flight have completed.
@@ -403,15 +316,6 @@ impl Node {
         if tokio::time::timeout(DRAIN_TIMEOUT, self.0.tasks.wait()).await.is_err() {
             tracing::warn!("timed out waiting for calls in flight");
         }
-    }
-}
-
-fn check_revision_reached(requested: Revision, state: &State) -> Result<(), NodeError> {
-    let current = state.revision();
-    if requested > current {
-        Err(NodeError::RevisionInFuture { requested, current })
-    } else {
-        Ok(())
     }
 }
 

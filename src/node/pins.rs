@@ -11,11 +11,11 @@ use tokio::time::Instant;
 use crate::registry::State;
 
 const PINS_MAX: usize = 64;
-/// The time that a state stays pinned after its last page was read.
+/// The idle timeout of a pin. Reading a page restarts it.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit on the estimated memory of old records that only pins keep alive.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
-/// The memory per lease that a pin keeps alive once the lease has been renewed.
+/// The memory that a pin retains per lease, because renewals replace the lease's entry in the live state.
 const LEASE_BYTES: u64 = 16;
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -38,20 +38,11 @@ use crate::{
 
 /// The maximum number of entries in flight. A higher limit would only produce smaller batches.
 const IN_FLIGHT_MAX: usize = 2;
-const WRITE_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[Threshold {
-    size: 256,
-    window_ms: 2,
-}; IN_FLIGHT_MAX];
+const WRITE_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[Threshold::new(256, Duration::from_millis(2)); IN_FLIGHT_MAX];
 /// Renewals get a longer window than writes, because they arrive continuously and aren't latency-sensitive.
 const RENEWAL_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[
-    Threshold {
-        size: 256,
-        window_ms: 20,
-    },
-    Threshold {
-        size: ENTRY_MAX_RENEWALS,
-        window_ms: 20,
-    },
+    Threshold::new(256, Duration::from_millis(20)),
+    Threshold::new(ENTRY_MAX_RENEWALS, Duration::from_millis(20)),
 ];
 /// The maximum number of waiting writes.
 const WRITES_MAX: usize = 16_384;
@@ -65,8 +56,7 @@ const ENTRY_MAX_BYTES: usize = 5 << 19;
 const WRITE_MIN_BYTES: usize = ENTRY_MAX_BYTES / 4_096;
 /// The maximum number of renewals in an entry. A single call may exceed it.
 pub(super) const ENTRY_MAX_RENEWALS: usize = 100_000;
-/// The interval at which waiting calls check for a quorum, and the minimum delay between a failed proposal and a tick
-/// entry.
+/// The polling interval while calls wait for a quorum. Also the backoff for tick entries after a failed proposal.
 const QUORUM_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The outcomes of a batch of renewals, and the revision at which they were applied.
@@ -93,6 +83,16 @@ struct Caller<T> {
 }
 
 impl<T> Caller<T> {
+    fn new(term: Option<Term>, propose_by: Duration) -> (Self, oneshot::Receiver<Result<T, Failure>>) {
+        let (reply, response) = oneshot::channel();
+        let caller = Self {
+            term,
+            propose_by,
+            reply,
+        };
+        (caller, response)
+    }
+
     /// Returns the reason why the call must not be proposed at `now`, if there is one.
     fn failure(&self, leader_term: Option<Term>, now: Duration) -> Option<Failure> {
         if leader_term.is_none() || self.term.is_some_and(|term| Some(term) != leader_term) {
@@ -114,7 +114,6 @@ struct Status {
 }
 
 /// A handle to the [`Proposer`] task.
-#[derive(Clone)]
 pub(super) struct ProposerHandle {
     writes: Sender<WaitingWrite>,
     renewals: Sender<WaitingRenewals>,
@@ -123,8 +122,8 @@ pub(super) struct ProposerHandle {
 }
 
 impl ProposerHandle {
-    /// Proposes a write if this node leads `term`, or any term for `None`, and can propose it before `propose_by`.
-    /// Returns the reply once the write is applied.
+    /// Queues a write for [`Proposer::propose_entry`], and returns the reply once the write is applied. The write is
+    /// proposed only before `propose_by`, and only if this node is the leader (in `term`, if set).
     pub(super) async fn write(
         &self,
         write: Write,
@@ -135,16 +134,8 @@ impl ProposerHandle {
         let Ok(permit) = self.free_bytes.clone().try_acquire_many_owned(bytes) else {
             return Err(Failure::Overloaded);
         };
-        let (reply, response) = oneshot::channel();
-        self.writes.send((
-            write,
-            Caller {
-                term,
-                propose_by,
-                reply,
-            },
-            permit,
-        ))?;
+        let (caller, response) = Caller::new(term, propose_by);
+        self.writes.send((write, caller, permit))?;
         // The channel only closes if the proposer was dropped, possibly after it had proposed the write.
         response.await.unwrap_or(Err(Failure::Unknown))
     }
@@ -156,19 +147,12 @@ impl ProposerHandle {
         term: Option<Term>,
         propose_by: Duration,
     ) -> Result<RenewalResults, Failure> {
-        let (reply, response) = oneshot::channel();
-        self.renewals.send((
-            ids,
-            Caller {
-                term,
-                propose_by,
-                reply,
-            },
-        ))?;
+        let (caller, response) = Caller::new(term, propose_by);
+        self.renewals.send((ids, caller))?;
         response.await.unwrap_or(Err(Failure::Unknown))
     }
 
-    /// Returns whether this node is the leader and its lease clock is running.
+    /// Returns true if this node is the leader and its lease clock is running.
     pub(super) fn clock_running(&self) -> bool {
         self.status.clock_running.load(Ordering::Relaxed)
     }
@@ -226,22 +210,14 @@ impl Batcher for Proposer {
         self.step_clock();
 
         let now = Instant::now();
-        let due = self
-            .writes
-            .due(in_flight)
-            .into_iter()
-            .chain(self.renewals.due(in_flight))
-            .min();
         if !has_quorum || in_flight >= IN_FLIGHT_MAX {
-            let waiting = self.writes.calls().next().is_some() || self.renewals.calls().next().is_some();
-            return Next::Wait(Some(
-                now + if waiting {
-                    QUORUM_RETRY_INTERVAL
-                } else {
-                    LeaseClock::STEP_INTERVAL
-                },
-            ));
+            if self.writes.calls().next().is_some() || self.renewals.calls().next().is_some() {
+                return Next::Wait(Some(now + QUORUM_RETRY_INTERVAL));
+            }
+            return Next::Wait(Some(now + LeaseClock::STEP_INTERVAL));
         }
+        let due = [self.writes.due(in_flight), self.renewals.due(in_flight)];
+        let due = due.into_iter().flatten().min();
         if due.is_some_and(|due| due <= now) || self.tick_is_due(in_flight) {
             return Next::Batch(self.propose_entry());
         }
@@ -322,7 +298,8 @@ impl Proposer {
     /// Rejects queued calls whose preconditions no longer hold.
     fn reject_calls(&mut self, has_quorum: bool) {
         let (leader_term, now) = (self.lead.as_ref().map(|lead| lead.term), self.clock.now());
-        // Without a quorum, this node knows nothing about the other disks, and another node may lead by now.
+        // Report `DiskFull` only with a quorum. Without one, the peers' disk reports may be outdated, and this node may
+        // have been deposed.
         let full = has_quorum && self.writes.calls().next().is_some() && !self.raft.quorum_has_space();
         let rejected = self.writes.remove(|(write, caller, _)| {
             let disk_full = (full && write.request.command.adds_data()).then_some(Failure::DiskFull);
@@ -353,9 +330,10 @@ impl Proposer {
             .store(lead.clock.is_running(now, ack), Ordering::Relaxed);
     }
 
-    /// Returns whether an empty entry is needed to advance lease time.
+    /// Returns true if an empty entry is needed to advance lease time.
     fn tick_is_due(&self, in_flight: usize) -> bool {
-        // Raft may reject entries immediately while it still reports that this node is the leader.
+        // Back off after a failure. Raft can reject entries immediately while it still reports this node as the leader,
+        // which would cause a busy loop.
         if self.last_failure.is_some_and(|at| at.elapsed() < QUORUM_RETRY_INTERVAL) {
             return false;
         }
@@ -369,6 +347,10 @@ impl Proposer {
     }
 
     /// Batches queued calls into one entry with a lease timestamp, and proposes the entry.
+    ///
+    /// openraft sends the entry through `raft/network.rs` to each follower's `raft/serve.rs`. Once the entry is
+    /// committed, `raft/state_machine.rs` calls [`Registry::apply`](crate::registry::Registry::apply) and
+    /// [`Hub::publish`](crate::watch::Hub::publish) on every node.
     fn propose_entry(&mut self) -> BoxFuture<'static, FinishedEntry> {
         let renewals = self.renewals.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(renewals.iter().map(|(ids, _)| ids));

@@ -1,36 +1,37 @@
 //! Merges the renewals of many clients into a few messages for the leader.
 //!
-//! A failed message is retried, because renewing twice does no harm. If a renewal isn't confirmed in time, its client
-//! receives `Unconfirmed` and can renew at another node. This node still sends the renewal to the next leader.
+//! A failed message is retried, because duplicate renewals are harmless. If a renewal isn't confirmed in time, its
+//! client receives `Unconfirmed` and can renew at another node. This node still sends the renewal to the next leader.
 
 use std::time::Duration;
 
 use tokio::{sync::oneshot, time::Instant};
-use tokio_util::sync::CancellationToken;
 
 use super::{
-    NodeError,
+    Node, NodeError,
     batch::{self, Batcher, Call, Next, Queue, Sender, Threshold},
     error::Failure,
-    forwarder::Forwarder,
     proposer::{ENTRY_MAX_RENEWALS, RenewalResults, merge_ids, results_for},
 };
-use crate::{model::LeaseId, raft::Leadership};
+use crate::{
+    model::{LeaseId, Revision, limits::TTL_MIN_MS},
+    raft::Leadership,
+    registry::RenewalOutcome,
+};
 
+/// The upper bound on the renewal timeout. A renewal that times out is reported as unconfirmed.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The renewal timeout for a lease that this node doesn't know. The lease may be missing, or another node may just have
+/// granted it, perhaps with the shortest TTL.
+const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum number of waiting requests, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
-/// Up to two messages in flight are sent without a batching delay, because the leader batches renewals too.
+/// The first two concurrent messages are sent immediately, because the leader also batches renewals.
 const THRESHOLDS: &[Threshold] = &[
-    Threshold { size: 0, window_ms: 0 },
-    Threshold { size: 0, window_ms: 0 },
-    Threshold {
-        size: 256,
-        window_ms: 100,
-    },
-    Threshold {
-        size: 256,
-        window_ms: 100,
-    },
+    Threshold::new(0, Duration::ZERO),
+    Threshold::new(0, Duration::ZERO),
+    Threshold::new(256, Duration::from_millis(100)),
+    Threshold::new(256, Duration::from_millis(100)),
 ];
 /// The maximum number of queued renewals whose callers have timed out. The oldest are dropped first.
 const UNCONFIRMED_MAX: usize = ENTRY_MAX_RENEWALS;
@@ -47,43 +48,53 @@ impl Call for ClientRenewals {
     }
 }
 
-/// A handle to the [`RenewalMerger`] task.
-pub(super) struct RenewalMergerHandle(Sender<ClientRenewals>);
+/// The result of renewing one lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renewed {
+    /// The state machine has processed the renewal, with this outcome.
+    Known(RenewalOutcome),
+    /// The renewal wasn't confirmed in time. It may still take effect.
+    Unconfirmed,
+}
 
-impl RenewalMergerHandle {
-    /// Renews `ids` and returns the results in the same order. Returns `None` if they aren't confirmed before
-    /// `deadline`.
-    pub(super) async fn renew(
-        &self,
-        ids: Vec<LeaseId>,
-        deadline: Instant,
-    ) -> Result<Option<RenewalResults>, NodeError> {
+impl Node {
+    /// Renews leases. Returns the revision at which they were renewed, and the results in the order of `ids`. The
+    /// results are `Unconfirmed` after a timeout of a quarter of the shortest TTL, capped at 2 s.
+    pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Vec<Renewed>), NodeError> {
+        let deadline = Instant::now() + self.renewal_timeout(&ids);
+        let count = ids.len();
         let (reply, response) = oneshot::channel();
-        self.0
-            .send(ClientRenewals { ids, reply })
-            .map_err(|failure| failure.into_error("renewals", None))?;
-        Ok(tokio::time::timeout_at(deadline, response)
-            .await
-            .ok()
-            .and_then(Result::ok))
+        let sent = self.0.renewals.send(ClientRenewals { ids, reply });
+        sent.map_err(|failure| failure.into_error("renewals", None))?;
+        Ok(match tokio::time::timeout_at(deadline, response).await {
+            Ok(Ok((results, revision))) => (revision, results.into_iter().map(Renewed::Known).collect()),
+            Ok(Err(_)) | Err(_) => (self.revision(), vec![Renewed::Unconfirmed; count]),
+        })
+    }
+
+    fn renewal_timeout(&self, ids: &[LeaseId]) -> Duration {
+        let view = self.hub().view();
+        ids.iter()
+            .map(|id| view.state.lease(*id))
+            .map(|lease| lease.map_or(UNKNOWN_LEASE_RENEWAL_TIMEOUT, |lease| lease.ttl.as_duration() / 4))
+            .fold(RENEWAL_TIMEOUT, Duration::min)
     }
 }
 
 pub(super) struct RenewalMerger {
-    forwarder: Forwarder,
+    node: Node,
     queue: Queue<ClientRenewals>,
 }
 
 impl RenewalMerger {
-    pub(super) fn new(forwarder: Forwarder) -> (Self, RenewalMergerHandle) {
-        let (queue, sender) = Queue::new(QUEUE_CAPACITY, THRESHOLDS);
-        (Self { forwarder, queue }, RenewalMergerHandle(sender))
+    pub(super) fn queue() -> (Queue<ClientRenewals>, Sender<ClientRenewals>) {
+        Queue::new(QUEUE_CAPACITY, THRESHOLDS)
     }
 
-    /// Runs until `stop` is cancelled. Renewals that are still waiting then remain unconfirmed.
-    pub(super) async fn run(mut self, stop: CancellationToken) {
-        let leadership = self.forwarder.leadership();
-        drop(batch::run(&mut self, leadership, stop).await);
+    /// Runs until the node stops. Pending renewals are then reported as unconfirmed.
+    pub(super) async fn run(node: Node, queue: Queue<ClientRenewals>) {
+        let (leadership, stop) = (node.raft().leadership(), node.stopping());
+        drop(batch::run(&mut Self { node, queue }, leadership, stop).await);
     }
 
     /// Requeues the renewals, and drops the oldest unconfirmed ones beyond [`UNCONFIRMED_MAX`].
@@ -117,16 +128,16 @@ impl Batcher for RenewalMerger {
         if due.is_none_or(|due| due > now) {
             return Next::Wait(due);
         }
-        if self.forwarder.leader_id().is_none() {
+        if self.node.leader_id().is_none() {
             self.retry(Vec::new());
             return Next::Wait(self.queue.due(in_flight));
         }
         let clients = self.queue.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(clients.iter().map(|client| &client.ids));
-        let forwarder = self.forwarder.clone();
+        let node = self.node.clone();
         Next::Batch(Box::pin(async move {
-            let request = forwarder.renew(ids.clone(), now + MESSAGE_TIMEOUT);
-            (clients, ids, forwarder.until_leader_changes(request).await)
+            let request = node.renew_on_leader(ids.clone(), now + MESSAGE_TIMEOUT);
+            (clients, ids, node.until_leader_changes(request).await)
         }))
     }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Node, NodeError};
+use super::{Node, NodeError, error::Failure};
 use crate::{
     blocking,
     model::{LogIndex, Member},
@@ -25,19 +25,10 @@ pub struct NodeStatus {
     pub applied_index: LogIndex,
     /// The time since the node last heard from a quorum. `None` if it hasn't since it started.
     pub since_quorum: Option<Duration>,
-    /// Whether lease time advances, as far as the node can tell.
+    /// True if lease time is advancing, as far as the node can tell.
     pub lease_clock_running: bool,
     /// The time since the node started.
     pub uptime: Duration,
-}
-
-/// The hash of a state machine's content at one log index.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StateHash {
-    /// The log index at which the hash was taken.
-    pub applied_index: LogIndex,
-    /// The SHA-256 hash of the canonical snapshot items.
-    pub hash: Vec<u8>,
 }
 
 /// A follower reports the lease clock as running if its state is at most this old.
@@ -47,53 +38,48 @@ impl Node {
     /// Returns the node's status.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        let raft = self.0.raft.status();
+        let raft = self.raft().status();
         let age = self.age();
-        let is_leader = raft.role == Role::Leader;
-        let since_quorum = if is_leader {
-            self.0.raft.last_quorum_ack().map(|ack: Instant| ack.elapsed())
+        let (since_quorum, lease_clock_running) = if raft.role == Role::Leader {
+            let last_ack = self.raft().last_quorum_ack();
+            (last_ack.map(|ack| ack.elapsed()), self.0.proposer.clock_running())
         } else {
-            age
+            (age, age.is_some_and(|age| age <= RUNNING_CLOCK_MAX_AGE))
         };
         NodeStatus {
             role: raft.role,
             leader: self.leader(),
             log_index: raft.last_log_index,
-            applied_index: self.0.hub.view().applied,
+            applied_index: self.hub().view().applied,
             since_quorum,
-            lease_clock_running: if is_leader {
-                self.0.proposer.clock_running()
-            } else {
-                age.is_some_and(|age| age <= RUNNING_CLOCK_MAX_AGE)
-            },
+            lease_clock_running,
             uptime: self.uptime(),
         }
     }
 
-    /// Returns the hash of the state at exactly `index`, or of the current state if `index` is 0. Waits until the
-    /// node has applied that index.
+    /// Hashes the state at exactly `index`, waiting until it is applied, or the current state if `index` is `None`.
+    /// Returns the log index and the hash.
     ///
     /// # Errors
     /// The inner error is the applied index if the node has already passed `index`. The outer error is `NoQuorum` if
     /// the node doesn't reach `index` before the deadline, or `ShuttingDown`.
     pub async fn state_hash(
         &self,
-        index: LogIndex,
+        index: Option<LogIndex>,
         deadline: Instant,
-    ) -> Result<Result<StateHash, LogIndex>, NodeError> {
-        let (applied_index, state) = if index == LogIndex(0) {
-            let view = self.0.hub.view();
-            (view.applied, view.state.clone())
-        } else {
-            match tokio::time::timeout_at(deadline, self.0.raft.state_at(index)).await {
-                Ok(Some(state)) => (index, state),
-                Ok(None) => return Ok(Err(self.0.hub.view().applied)),
-                Err(_elapsed) => return Err(self.0.forwarder.to_node_error(super::error::Failure::NoQuorum)),
+    ) -> Result<Result<(LogIndex, [u8; 32]), LogIndex>, NodeError> {
+        let (applied_index, state) = match index {
+            None => {
+                let view = self.hub().view();
+                (view.applied, view.state.clone())
             }
+            Some(index) => match tokio::time::timeout_at(deadline, self.raft().state_at(index)).await {
+                Ok(Some(state)) => (index, state),
+                Ok(None) => return Ok(Err(self.hub().view().applied)),
+                Err(_elapsed) => return Err(self.to_node_error(Failure::NoQuorum)),
+            },
         };
-        let hash = blocking::run(move || snapshot::state_hash(&state).to_vec())
-            .await
-            .map_err(|_| NodeError::ShuttingDown)?;
-        Ok(Ok(StateHash { applied_index, hash }))
+        let hash = blocking::run(move || snapshot::state_hash(&state)).await;
+        Ok(Ok((applied_index, hash.map_err(|_| NodeError::ShuttingDown)?)))
     }
 }

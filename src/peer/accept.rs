@@ -1,7 +1,7 @@
 //! Accepts TCP connections within limits, for both the peer port and the client port.
 //!
-//! A connection is *pending* until it has sent as many bytes as the HTTP/2 preface has, and is closed if that takes too
-//! long. If the process runs out of file descriptors, the accept loop backs off instead of spinning.
+//! A connection is *pending* until the HTTP/2 preface has arrived (only its length is checked), and is closed if that
+//! takes too long. If the process runs out of file descriptors, the accept loop backs off instead of spinning.
 
 use std::{
     collections::VecDeque,
@@ -50,7 +50,7 @@ pub(super) fn connections(listener: TcpListener) -> impl Stream<Item = io::Resul
 pub(crate) struct AcceptOptions {
     pub(crate) max_connections: usize,
     pub(crate) preface_timeout: Duration,
-    /// Whether a connection over the limit replaces the oldest pending connection.
+    /// If true, a connection over the limit evicts the oldest pending connection.
     pub(crate) evict_pending: bool,
 }
 
@@ -91,7 +91,7 @@ impl Acceptor {
             }
         };
         let permit = self.acquire_permit().await?;
-        // If the connection is already broken, reading from it returns the error.
+        // Ignore errors: if the connection is already broken, the first read will fail.
         let _ = stream.set_nodelay(true);
         let close_signal = Arc::new(Notify::new());
         if self.options.evict_pending {

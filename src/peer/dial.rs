@@ -39,7 +39,7 @@ pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 pub enum ConnectionClass {
     /// Votes, heartbeats and leadership transfers. They are small and urgent.
     Control,
-    /// Log records.
+    /// Log entries.
     Log,
     /// Snapshots.
     Snapshot,
@@ -91,7 +91,7 @@ impl Peers {
         self.identity.get_or_init(|| (cluster_id, node_id));
     }
 
-    /// Sets the current members. Closes the connections to nodes that have left or have another address.
+    /// Sets the current members. Closes the connections to nodes that have left or whose address has changed.
     pub fn set_members(&self, members: &[Member]) {
         let is_member = |node_id| members.iter().any(|member| member.node_id == node_id);
         self.peers.lock().retain(|node_id, _| is_member(*node_id));
@@ -159,10 +159,7 @@ impl Peers {
         async move { response?.await }
     }
 
-    /// Requests a page of a list from the node that has pinned the list's revision.
-    ///
-    /// # Errors
-    /// See [`PeerError`]. It is safe to repeat the call.
+    /// Requests a page of a list from the node that has pinned the list's revision. Idempotent.
     pub async fn forward_page(
         &self,
         to: NodeId,
@@ -173,20 +170,14 @@ impl Peers {
         call(timeout, client.forward_page(self.request(to, request)?)).await
     }
 
-    /// Requests the identity of the node at an address.
-    ///
-    /// # Errors
-    /// See [`PeerError`]. It is safe to repeat the call.
+    /// Requests the identity of the node at an address. Idempotent.
     pub async fn hello(&self, address: &str) -> Result<HelloResponse, PeerError> {
         let name = self.config.name.to_string();
         call(HELLO_TIMEOUT, self.dial(address)?.hello(HelloRequest { name })).await
     }
 
     /// Tells a member that this node is running. If that member is the leader, it immediately resumes replication
-    /// to this node instead of waiting for the backoff.
-    ///
-    /// # Errors
-    /// See [`PeerError`]. It is safe to repeat the call.
+    /// to this node instead of waiting for the backoff. Idempotent.
     pub async fn greet(&self, to: NodeId) -> Result<(), PeerError> {
         let name = self.config.name.to_string();
         let mut client = self.client(to, ConnectionClass::Control)?;
@@ -206,10 +197,7 @@ impl Peers {
         futures_util::future::join_all(calls).await;
     }
 
-    /// Sends the id and the members of a new cluster to the node at an address.
-    ///
-    /// # Errors
-    /// See [`PeerError`]. It is safe to repeat the call.
+    /// Sends the id and the members of a new cluster to the node at an address. Idempotent.
     pub async fn bootstrap(&self, address: &str, request: BootstrapRequest) -> Result<BootstrapResponse, PeerError> {
         call(HELLO_TIMEOUT, self.dial(address)?.bootstrap(request)).await
     }

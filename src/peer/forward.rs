@@ -6,8 +6,8 @@
 //!     └───────── response ──────────┘◄── stream ◄──────┘
 //! ```
 //!
-//! A request counts as sent once it is handed to an open stream. When a stream breaks, the requests that are still in
-//! the queue are sent on the next one. If that can't be opened, they were certainly not sent.
+//! A request is considered sent once it is handed to an open stream. When a stream breaks, the requests that are still
+//! in the queue are sent on the next one. If no new stream can be opened, they fail with `NotSent`.
 
 use std::{
     collections::BTreeMap,
@@ -35,9 +35,9 @@ use crate::{
     wire::internal::{ForwardRequest, ForwardResponse, forward_request, forward_response, peer_client::PeerClient},
 };
 
-/// The maximum number of requests that wait to be sent to one node.
+/// The maximum number of queued requests per node.
 const QUEUE_CAPACITY: usize = 4_096;
-/// The maximum number of requests that have been sent to one node and have no response yet.
+/// The maximum number of in-flight requests per node.
 pub(super) const IN_FLIGHT_MAX: usize = 8_192;
 /// The maximum number of requests that have been handed to the stream, but not to the transport yet.
 const OUTBOUND_MAX: usize = 64;

@@ -7,8 +7,8 @@
 //! sent; or it was sent, and its outcome is unknown. This module never retries. If a request was not sent, the caller
 //! can send it elsewhere.
 //!
-//! A connection on which nothing arrives is closed within 2.5 s. Every queue is bounded. This module doesn't
-//! interpret messages and doesn't know the leader.
+//! An unresponsive connection is closed within 2.5 s. Every queue is bounded. This module doesn't interpret messages
+//! and doesn't know the leader.
 
 mod accept;
 mod dial;
@@ -25,6 +25,6 @@ pub use serve::{
     BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, serve, serve_connections,
 };
 
-/// The maximum size of a message on the peer port, in bytes. An append contains about 2 MiB of records, or one record
-/// that is larger.
+/// The maximum size of a message on the peer port, in bytes. An append contains about 2 MiB of log entries, or a single
+/// larger entry.
 const PEER_MESSAGE_MAX_BYTES: usize = 8 << 20;

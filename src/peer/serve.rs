@@ -60,8 +60,7 @@ pub trait Consensus: Send + Sync + 'static {
     /// Handles a vote request or a pre-vote.
     fn vote(&self, from: NodeId, request: VoteRequest) -> BoxFuture<'static, Result<VoteResponse, Status>>;
 
-    /// Appends the records that the leader sends. Responses are in the order of the requests, and each follows once its
-    /// records are durable.
+    /// Appends the leader's entries. Responds to each request in order, once its entries are durable.
     fn append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse>;
 
     /// Receives a snapshot and replaces the state with it.

@@ -90,13 +90,13 @@ impl Api {
     /// Passes all further API calls to `node`, including calls on connections that are already open.
     pub fn start(&self, node: Node) {
         self.0.services.get_or_init(|| Services {
-            registry: RegistryServer::new(RegistryService::new(node.clone()))
+            registry: RegistryServer::new(RegistryService { node: node.clone() })
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
-            leases: LeasesServer::new(LeasesService::new(node.clone()))
+            leases: LeasesServer::new(LeasesService { node: node.clone() })
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
-            cluster: ClusterServer::new(ClusterService::new(node))
+            cluster: ClusterServer::new(ClusterService { node })
                 .max_decoding_message_size(MESSAGE_MAX_BYTES)
                 .max_encoding_message_size(MESSAGE_MAX_BYTES),
         });
@@ -147,10 +147,8 @@ where
 
 fn not_ready() -> Response<Body> {
     let problem = "this node is starting: replaying its log or waiting for peers";
-    let mut error = ApiError::new(Reason::NotReady, problem);
     // The caller of a write must know that it was not applied.
-    error.outcome = Some(WriteOutcome::NotApplied);
-    error.into_status().into_http()
+    status::with_outcome(ApiError::new(Reason::NotReady, problem), WriteOutcome::NotApplied).into_http()
 }
 
 /// Adds error details when tonic rejects an oversized or malformed request. Errors from Roster's handlers already have

@@ -2,31 +2,37 @@
 
 use std::{
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures_util::Stream;
-use parking_lot::Mutex;
-use tokio::{sync::mpsc, task::JoinHandle, time::Instant};
+use bytes::Bytes;
+use futures_util::{
+    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use prost::Message;
+use tokio::{sync::mpsc, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, metadata::MetadataMap};
 
-use super::status::{CallKind, error_status};
+use super::status::read_error;
 use crate::{
     model::Revision,
-    node::{Node, Read},
-    wire::{ApiError, Reason, header::Header, request::ReadOptions},
+    node::{Freshness, Node, Read},
+    registry::State,
+    wire::{ApiError, Reason, request::ReadOptions, time::duration_to_proto, v1},
 };
 
 /// The maximum time that a call waits for a quorum, regardless of the client's deadline.
 pub(super) const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time after which a stream is closed if its client reads nothing, to free the buffered messages.
+/// A stream is closed if its client reads nothing for this long, which frees the buffered messages.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The maximum margin between the node's deadline and the caller's. The margin is a tenth of the caller's timeout. It
 /// leaves time for the response, so that the caller learns why a call failed.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
+pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
 /// Returns the node's deadline for a call: shortly before the caller's, and at most [`MAX_CALL_TIMEOUT`] from now.
 pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
@@ -58,130 +64,78 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Freshness {
-    /// The response reflects every write that was acknowledged before the request arrived.
-    Linearizable,
-    /// The response comes from the node's local state. Holds an upper bound on the state's age, if known.
-    Stale(Option<Duration>),
-}
-
-impl Freshness {
-    pub(super) fn from_read(read: &Read) -> Self {
-        if read.stale {
-            Self::Stale(read.age)
-        } else {
-            Self::Linearizable
-        }
-    }
-}
-
-pub(super) fn header(node: &Node, revision: Revision, freshness: Freshness) -> Header<'_> {
+pub(super) fn header(node: &Node, revision: Revision, freshness: Freshness) -> v1::Header {
     let (stale, age) = match freshness {
         Freshness::Linearizable => (false, None),
         Freshness::Stale(age) => (true, age),
     };
-    Header {
-        cluster_id: node.cluster_id(),
-        node: node.name(),
-        term: node.term(),
-        revision,
+    v1::Header {
+        cluster_id: node.cluster_id().to_string(),
+        node: node.name().as_str().into(),
+        term: node.term().as_i64(),
+        revision: revision.as_i64(),
         stale,
-        age,
-        leader: node.leader().map(|leader| leader.name.clone()),
+        age: age.map(duration_to_proto),
+        leader: node.leader().as_ref().map_or("", |leader| leader.name.as_str()).into(),
     }
 }
 
-/// Returns a view of the registry that is as fresh as `options` require.
-pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<Read, Status> {
-    node.read(options, deadline)
-        .await
-        .map_err(|error| error_status(error, CallKind::Read))
+/// Returns the header of a response that is based on the node's local state.
+pub(super) fn stale_header(node: &Node) -> v1::Header {
+    // Read the age before the revision, so that a concurrent apply can only cause the age to be overestimated.
+    let freshness = Freshness::Stale(node.age());
+    header(node, node.revision(), freshness)
 }
 
-/// The reason why nothing more can be sent on a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SendError {
-    /// The client has disconnected.
-    Disconnected,
-    /// The client has read nothing for [`STALL_TIMEOUT`].
-    Stalled,
+/// Encodes a message for embedding in a [pre-encoded response](crate::wire::raw).
+pub(super) fn encode(message: &impl Message) -> Bytes {
+    message.encode_to_vec().into()
 }
 
-/// Returns the error that closes a stream whose client has read nothing for [`STALL_TIMEOUT`].
-pub(super) fn stall_error(stream: &str) -> ApiError {
+/// Returns the response header and a state that is as fresh as `options` require.
+pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
+    let Read { state, freshness } = node.read(options, deadline).await.map_err(read_error)?;
+    Ok((header(node, state.revision(), freshness), state))
+}
+
+/// Waits for space in a stream's buffer. Fails if the client disconnects or reads nothing for [`STALL_TIMEOUT`].
+pub(super) async fn reserve<'a, T>(tx: &'a mpsc::Sender<T>, name: &str) -> Result<mpsc::Permit<'a, T>, Box<ApiError>> {
+    if let Ok(Ok(permit)) = tokio::time::timeout(STALL_TIMEOUT, tx.reserve()).await {
+        return Ok(permit);
+    }
+    // A disconnected client never receives the error, so the message only covers the timeout.
     let seconds = STALL_TIMEOUT.as_secs();
-    let mut detail = ApiError::new(
-        Reason::Overloaded,
-        format!("{stream} closed: client has not read for {seconds} s"),
-    );
-    detail.quota = Some((stream.into(), format!("{seconds} s without reading")));
-    detail
+    let message = format!("{name} closed: client has not read for {seconds} s");
+    let mut error = ApiError::new(Reason::Overloaded, message);
+    error.quota = Some((name.into(), format!("{seconds} s without reading")));
+    Err(Box::new(error))
 }
 
-/// The sending side of a response stream.
-#[derive(Debug)]
-pub(super) struct ResponseSender<T> {
-    sender: mpsc::Sender<T>,
-    final_status: Arc<Mutex<Option<Status>>>,
-}
-
-impl<T> Clone for ResponseSender<T> {
-    fn clone(&self) -> Self {
-        Self {
-            sender: self.sender.clone(),
-            final_status: self.final_status.clone(),
-        }
-    }
-}
-
-impl<T> ResponseSender<T> {
-    /// Waits until the stream's buffer has space. Returns `None` if the client has disconnected.
-    pub(super) async fn reserve(&self) -> Option<mpsc::Permit<'_, T>> {
-        self.sender.reserve().await.ok()
-    }
-
-    /// Waits until the stream's buffer has space, but at most for [`STALL_TIMEOUT`].
-    pub(super) async fn reserve_with_timeout(&self) -> Result<mpsc::Permit<'_, T>, SendError> {
-        match tokio::time::timeout(STALL_TIMEOUT, self.reserve()).await {
-            Ok(Some(permit)) => Ok(permit),
-            Ok(None) => Err(SendError::Disconnected),
-            Err(_) => Err(SendError::Stalled),
-        }
-    }
-
-    /// Sets the stream's final status, which is sent after all messages, once every clone of this sender is
-    /// dropped. Only the first call has an effect. Never blocks, because the status needs no buffer space.
-    pub(super) fn close_with(&self, status: Status) {
-        self.final_status.lock().get_or_insert(status);
-    }
-}
-
-/// A response stream. It owns the task that produces the responses, and stops that task when it is dropped.
+/// A stream of the responses that a task produces. Dropping the stream aborts the task.
 #[derive(Debug)]
 pub(super) struct ResponseStream<T> {
     receiver: mpsc::Receiver<T>,
-    final_status: Arc<Mutex<Option<Status>>>,
-    _task: AbortOnDropHandle<()>,
+    /// `None` once the stream has ended.
+    task: Option<AbortOnDropHandle<Result<(), Status>>>,
 }
 
-impl<T: Send + 'static> ResponseStream<T> {
-    /// Spawns `task` and returns the stream of its responses. The stream buffers at most `capacity` of them.
-    pub(super) fn spawn<F>(capacity: usize, task: impl FnOnce(ResponseSender<T>) -> F) -> Self
+impl<T> ResponseStream<T> {
+    /// Spawns `task` and buffers up to `capacity` of its responses. The task's result becomes the final status, which
+    /// follows the last response and needs no buffer space.
+    pub(super) fn spawn<F>(capacity: usize, task: impl FnOnce(mpsc::Sender<T>) -> F) -> Self
     where
-        F: Future<Output = ()> + Send + 'static,
+        F: Future<Output = Result<(), Status>> + Send + 'static,
     {
         let (sender, receiver) = mpsc::channel(capacity);
-        let final_status = Arc::<Mutex<Option<Status>>>::default();
-        let task: JoinHandle<()> = tokio::spawn(task(ResponseSender {
-            sender,
-            final_status: final_status.clone(),
-        }));
-        Self {
-            receiver,
-            final_status,
-            _task: AbortOnDropHandle::new(task),
-        }
+        let task = Some(AbortOnDropHandle::new(tokio::spawn(task(sender))));
+        Self { receiver, task }
+    }
+}
+
+impl<T: Send + 'static> ResponseStream<Vec<T>> {
+    /// Flattens batches of responses. A whole batch becomes ready at once, so the transport can send it in one frame.
+    pub(super) fn flatten_batches(self) -> BoxStream<'static, Result<T, Status>> {
+        self.map_ok(|batch| stream::iter(batch).map(Ok)).try_flatten().boxed()
     }
 }
 
@@ -189,49 +143,21 @@ impl<T> Stream for ResponseStream<T> {
     type Item = Result<T, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Poll::Ready(match ready!(self.receiver.poll_recv(cx)) {
-            Some(response) => Some(Ok(response)),
-            None => self.final_status.lock().take().map(Err),
-        })
-    }
-}
-
-/// A response stream whose responses are produced in batches. The transport gets a whole batch at once, so that it can
-/// put the responses into one frame.
-#[derive(Debug)]
-pub(super) struct BatchedStream<T> {
-    batches: ResponseStream<Vec<T>>,
-    current_batch: std::vec::IntoIter<T>,
-}
-
-impl<T> From<ResponseStream<Vec<T>>> for BatchedStream<T> {
-    fn from(batches: ResponseStream<Vec<T>>) -> Self {
-        let current_batch = Vec::new().into_iter();
-        Self { batches, current_batch }
-    }
-}
-
-impl<T: Unpin> Stream for BatchedStream<T> {
-    type Item = Result<T, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        loop {
-            if let Some(response) = self.current_batch.next() {
-                return Poll::Ready(Some(Ok(response)));
-            }
-            match ready!(Pin::new(&mut self.batches).poll_next(cx)) {
-                Some(Ok(batch)) => self.current_batch = batch.into_iter(),
-                Some(Err(status)) => return Poll::Ready(Some(Err(status))),
-                None => return Poll::Ready(None),
-            }
+        if let Some(response) = ready!(self.receiver.poll_recv(cx)) {
+            return Poll::Ready(Some(Ok(response)));
         }
+        let Some(task) = &mut self.task else {
+            return Poll::Ready(None);
+        };
+        // Joining only fails if the runtime is shutting down.
+        let result = ready!(task.poll_unpin(cx)).unwrap_or(Ok(()));
+        self.task = None;
+        Poll::Ready(result.err().map(Err))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use futures_util::StreamExt as _;
-
     use super::*;
 
     #[test]
@@ -271,14 +197,13 @@ mod tests {
             for number in 0..5 {
                 responses.reserve().await.unwrap().send(number);
             }
-            responses.close_with(Status::aborted("first"));
-            responses.close_with(Status::aborted("second"));
+            Err(Status::aborted("closed"))
         });
         let got: Vec<_> = stream
             .map(|response| response.map_err(|status| status.message().to_owned()))
             .collect()
             .await;
-        assert_eq!(got, [Ok(0), Ok(1), Ok(2), Ok(3), Ok(4), Err("first".to_owned())]);
+        assert_eq!(got, [Ok(0), Ok(1), Ok(2), Ok(3), Ok(4), Err("closed".to_owned())]);
     }
 
     #[tokio::test]
@@ -287,9 +212,10 @@ mod tests {
             for batch in [vec![0, 1], vec![], vec![2]] {
                 responses.reserve().await.unwrap().send(batch);
             }
-            responses.close_with(Status::aborted("closed"));
+            Err(Status::aborted("closed"))
         });
-        let got: Vec<_> = BatchedStream::from(batches)
+        let got: Vec<_> = batches
+            .flatten_batches()
             .map(|response| response.map_err(|status| status.message().to_owned()))
             .collect()
             .await;
@@ -298,21 +224,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_client_gets_overloaded_error() {
-        let (error_tx, mut error_rx) = mpsc::channel::<SendError>(1);
+        let (error_tx, mut error_rx) = mpsc::channel(1);
         let start = Instant::now();
         let stream = ResponseStream::spawn(2, |responses| async move {
             loop {
-                match responses.reserve_with_timeout().await {
+                match reserve(&responses, "test").await {
                     Ok(permit) => permit.send(7),
                     Err(error) => {
-                        responses.close_with(stall_error("test").into_status());
-                        error_tx.send(error).await.unwrap();
-                        return;
+                        error_tx.send(error.reason).await.unwrap();
+                        return Err(error.into_status());
                     }
                 }
             }
         });
-        assert_eq!(error_rx.recv().await, Some(SendError::Stalled));
+        assert_eq!(error_rx.recv().await, Some(Reason::Overloaded));
         assert_eq!(start.elapsed(), STALL_TIMEOUT);
         let got: Vec<_> = stream.collect().await;
         assert_eq!(got.len(), 3);
@@ -325,7 +250,7 @@ mod tests {
         let (tx, mut rx) = mpsc::channel::<()>(1);
         let stream = ResponseStream::<()>::spawn(1, |_responses| async move {
             let _tx = tx;
-            std::future::pending::<()>().await;
+            std::future::pending().await
         });
         drop(stream);
         assert_eq!(rx.recv().await, None);

@@ -4,7 +4,7 @@
 use futures_util::future::BoxFuture;
 use tonic::Status;
 
-use super::lists;
+use super::{leases::LeasesService, paging::page_expired, registry::RegistryService};
 use crate::{
     model::NodeId,
     node::Node,
@@ -33,6 +33,16 @@ impl ForwardHandler for Forwards {
     }
 
     fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
-        Box::pin(lists::serve_forwarded(self.node.clone(), request))
+        let (node, ForwardPageRequest { method, request }) = (self.node.clone(), request);
+        Box::pin(async move {
+            let (registry, leases) = (RegistryService { node: node.clone() }, LeasesService { node });
+            let result = match registry.forwarded_page(&method, &request).await {
+                None => leases.forwarded_page(&method, &request).await,
+                result => result,
+            };
+            // An unknown method comes from a newer release, so this node can't have issued the page token.
+            let response = result.ok_or_else(page_expired)??;
+            Ok(ForwardPageResponse { response })
+        })
     }
 }

@@ -4,16 +4,16 @@ use std::{future::poll_fn, pin::pin, task::Poll};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
-use tokio::time::Instant;
+use tokio::{sync::mpsc, time::Instant};
 use tonic::{Status, Streaming};
 
 use super::{
-    call::{BatchedStream, Freshness, ResponseSender, ResponseStream, SendError, header, stall_error},
-    status::{CallKind, error_status, invalid_write, stream_error},
+    call::{ResponseStream, encode, header, reserve},
+    status::{invalid_write, stream_error, write_error},
 };
 use crate::{
     model::{LeaseId, Revision, limits::RENEWAL_IDS_MAX},
-    node::{Node, NodeError, Renewed},
+    node::{Freshness, Node, NodeError, Renewed},
     registry::RenewalOutcome,
     wire::{
         lease::renewal_to_proto,
@@ -26,7 +26,7 @@ use crate::{
 
 /// The maximum number of in-flight requests on one stream.
 const IN_FLIGHT_MAX: usize = 64;
-/// The number of lease ids in in-flight requests at which a stream stops reading further requests.
+/// A stream stops reading requests while this many lease ids are in flight.
 const IDS_IN_FLIGHT_MAX: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
@@ -49,7 +49,7 @@ async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, Vec<Re
     node.renew(ids).await
 }
 
-/// The header of the previous response. Most responses of a batch have the same one.
+/// Caches the last encoded header, because most responses in a batch have identical headers.
 type LastHeader = Option<((Revision, Freshness), Bytes)>;
 
 /// Builds the response. Leases without a result in `outcomes` are unconfirmed.
@@ -79,13 +79,10 @@ fn response(
         if let Some(RenewalOutcome::Renewed { ttl, .. }) = renewal {
             min_ttl = Some(min_ttl.map_or(ttl, |min_ttl| ttl.min(min_ttl)));
         }
-        results.push(v1::RenewResult {
-            lease_id,
-            ..renewal_to_proto(id.unwrap_or_default(), renewal)
-        });
+        results.push(renewal_to_proto(lease_id, renewal));
     }
     last.take_if(|(key, _)| *key != (revision, freshness));
-    let (_, header) = last.get_or_insert_with(|| ((revision, freshness), header(node, revision, freshness).encoded()));
+    let (_, header) = last.get_or_insert_with(|| ((revision, freshness), encode(&header(node, revision, freshness))));
     raw::RenewResponse {
         header: header.clone(),
         seq: renew.seq,
@@ -95,19 +92,16 @@ fn response(
 }
 
 /// Serves a KeepAlive stream until the client half-closes it or the node stops. Responses may be out of order.
-pub(super) fn stream(node: Node, requests: Streaming<v1::RenewRequest>) -> BatchedStream<raw::RenewResponse> {
-    let batches = ResponseStream::spawn(MAX_BUFFERED_BATCHES, |responses| async move {
-        if let Err(status) = serve(&node, requests, &responses).await {
-            responses.close_with(status);
-        }
-    });
-    batches.into()
+pub(super) fn stream(node: Node, requests: Streaming<v1::RenewRequest>) -> ResponseStream<Vec<raw::RenewResponse>> {
+    ResponseStream::spawn(MAX_BUFFERED_BATCHES, |responses| async move {
+        serve(&node, requests, responses).await
+    })
 }
 
 async fn serve(
     node: &Node,
     mut requests: Streaming<v1::RenewRequest>,
-    responses: &ResponseSender<Vec<raw::RenewResponse>>,
+    responses: mpsc::Sender<Vec<raw::RenewResponse>>,
 ) -> Result<(), Status> {
     let stop = node.stopping();
     let mut shutdown = pin!(stop.cancelled());
@@ -116,7 +110,7 @@ async fn serve(
     while open || !in_flight.is_empty() {
         let has_capacity = in_flight.len() < IN_FLIGHT_MAX && ids_in_flight < IDS_IN_FLIGHT_MAX;
         tokio::select! {
-            () = &mut shutdown => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
+            () = &mut shutdown => return Err(write_error(NodeError::ShuttingDown)),
             Some(results) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
                 ids_in_flight -= results.iter().map(|(count, _)| count).sum::<usize>();
                 let (mut batch, mut header, mut failure) = (Vec::with_capacity(results.len()), None, None);
@@ -125,18 +119,16 @@ async fn serve(
                         Ok((renew, revision, outcomes)) => {
                             batch.push(response(node, &renew, revision, outcomes, &mut header));
                         }
-                        Err(error) => failure = Some(error_status(error, CallKind::Write)),
+                        Err(error) => failure = Some(write_error(error)),
                     }
                 }
                 // Backpressure: if the client stops reading responses, the node stops reading requests, and the
                 // client's leases expire.
                 tokio::select! {
-                    () = &mut shutdown => return Err(error_status(NodeError::ShuttingDown, CallKind::Write)),
-                    permit = responses.reserve_with_timeout() => match permit {
-                        Ok(permit) => permit.send(batch),
-                        Err(SendError::Disconnected) => return Ok(()),
-                        Err(SendError::Stalled) => return Err(stall_error("renewal stream").into_status()),
-                    },
+                    () = &mut shutdown => return Err(write_error(NodeError::ShuttingDown)),
+                    permit = reserve(&responses, "renewal stream") => {
+                        permit.map_err(|error| error.into_status())?.send(batch);
+                    }
                 }
                 failure.map_or(Ok(()), Err)?;
             }

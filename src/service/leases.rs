@@ -1,17 +1,20 @@
 //! The `roster.v1.Leases` service.
 
+use futures_util::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{BatchedStream, deadline},
-    keep_alive, lists,
+    call::{RpcResult, deadline},
+    keep_alive,
+    paging::{serve_forwarded, serve_page},
     registry::{unexpected_outcome, write},
-    status::{CallKind, error_status, invalid_write},
+    status::{invalid_write, not_found, read_error, write_error},
 };
 use crate::{
     node::Node,
-    registry::Outcome,
+    registry::{Outcome, Rejection},
     wire::{
+        instance::key_to_proto,
         lease::{count_to_proto, lease_to_proto},
         raw,
         request::{self, WriteRequest},
@@ -21,79 +24,91 @@ use crate::{
     },
 };
 
-#[derive(Clone)]
 pub(super) struct LeasesService {
-    node: Node,
+    pub(super) node: Node,
 }
 
 impl LeasesService {
-    pub(super) fn new(node: Node) -> Self {
-        Self { node }
+    /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
+    pub(super) async fn forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
+        Some(match method {
+            "GetLease" => serve_forwarded(request, |request| self.get_lease(request)).await,
+            "ListLeases" => serve_forwarded(request, |request| self.list_leases(request)).await,
+            _ => return None,
+        })
     }
 }
 
 #[tonic::async_trait]
 impl Leases for LeasesService {
-    async fn grant_lease(
-        &self,
-        request: Request<v1::GrantLeaseRequest>,
-    ) -> Result<Response<v1::GrantLeaseResponse>, Status> {
+    async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> RpcResult<v1::GrantLeaseResponse> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::GrantLease)).await?;
         let Outcome::Granted(lease) = outcome else {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::GrantLeaseResponse {
-            header: Some(header.to_proto()),
+            header: Some(header),
             lease: Some(lease_to_proto(&lease)),
             renew_after: Some(duration_to_proto(lease.ttl.renew_after())),
         }))
     }
 
-    async fn revoke_lease(
-        &self,
-        request: Request<v1::RevokeLeaseRequest>,
-    ) -> Result<Response<v1::RevokeLeaseResponse>, Status> {
+    async fn revoke_lease(&self, request: Request<v1::RevokeLeaseRequest>) -> RpcResult<v1::RevokeLeaseResponse> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::RevokeLease)).await?;
         let Outcome::Revoked { existed, removed } = outcome else {
             return Err(unexpected_outcome());
         };
         let removed = count_to_proto(removed);
         Ok(Response::new(v1::RevokeLeaseResponse {
-            header: Some(header.to_proto()),
+            header: Some(header),
             existed,
             removed,
         }))
     }
 
-    async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> Result<Response<v1::GetLeaseResponse>, Status> {
-        lists::serve(&self.node, request).await
+    async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> RpcResult<v1::GetLeaseResponse> {
+        let (lease_id, page) = request::get_lease(request.get_ref()).map_err(read_error)?;
+        serve_page(&self.node, "GetLease", &request, page, |header, page| async move {
+            let Some(lease) = page.state.lease(lease_id) else {
+                return Err(not_found(Rejection::LeaseNotFound(lease_id), page.state.revision()));
+            };
+            let keys = page.state.lease_instances(lease_id, page.after());
+            let (instances, next_page_token) = page.fill(keys.map(|key| (key.clone(), key_to_proto(key))));
+            Ok(v1::GetLeaseResponse {
+                header: Some(header),
+                lease: Some(lease_to_proto(&lease)),
+                instances,
+                next_page_token,
+            })
+        })
+        .await
     }
 
-    async fn list_leases(
-        &self,
-        request: Request<v1::ListLeasesRequest>,
-    ) -> Result<Response<v1::ListLeasesResponse>, Status> {
-        lists::serve(&self.node, request).await
+    async fn list_leases(&self, request: Request<v1::ListLeasesRequest>) -> RpcResult<v1::ListLeasesResponse> {
+        let page = request::list_leases(request.get_ref()).map_err(read_error)?;
+        serve_page(&self.node, "ListLeases", &request, page, |header, page| async move {
+            let leases = page.state.leases(page.after().copied());
+            let (leases, next_page_token) = page.fill(leases.map(|lease| (lease.lease_id, lease_to_proto(&lease))));
+            Ok(v1::ListLeasesResponse {
+                header: Some(header),
+                leases,
+                next_page_token,
+            })
+        })
+        .await
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<raw::RenewResponse>, Status> {
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<raw::RenewResponse> {
         let deadline = deadline(request.metadata());
         let renew = request::renew(request.into_inner()).map_err(invalid_write)?;
         let result = keep_alive::renew(&self.node, renew, deadline).await;
-        result
-            .map(Response::new)
-            .map_err(|error| error_status(error, CallKind::Write))
+        result.map(Response::new).map_err(write_error)
     }
 
-    type KeepAliveStream = BatchedStream<raw::RenewResponse>;
+    type KeepAliveStream = BoxStream<'static, Result<raw::RenewResponse, Status>>;
 
-    async fn keep_alive(
-        &self,
-        request: Request<Streaming<v1::RenewRequest>>,
-    ) -> Result<Response<Self::KeepAliveStream>, Status> {
-        Ok(Response::new(keep_alive::stream(
-            self.node.clone(),
-            request.into_inner(),
-        )))
+    async fn keep_alive(&self, request: Request<Streaming<v1::RenewRequest>>) -> RpcResult<Self::KeepAliveStream> {
+        let batches = keep_alive::stream(self.node.clone(), request.into_inner());
+        Ok(Response::new(batches.flatten_batches()))
     }
 }

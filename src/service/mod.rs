@@ -17,7 +17,7 @@
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
 //! | `watch`, `keep_alive` | long-lived streams |
-//! | `lists`, `paging` | pages of a list, all at one revision |
+//! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
 //! | `forwards` | requests that other nodes forward to this one |
@@ -29,7 +29,6 @@ mod cluster;
 mod forwards;
 mod keep_alive;
 mod leases;
-mod lists;
 mod paging;
 mod read_timeout;
 mod registry;

@@ -5,30 +5,30 @@
 //! receives a page token of another node forwards the request to that node, which never forwards it again. If the state
 //! is no longer pinned, the call fails with `PAGE_EXPIRED`, and the client has to restart the list.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Request, Response, Status};
 
 use super::{
-    call::{Freshness, header, read},
-    status::{CallKind, error_status, invalid_read},
+    call::{deadline, header, read},
+    status::read_error,
 };
 use crate::{
     blocking,
-    model::{Instance, InstanceKey, NodeId, Selector, limits::MESSAGE_MAX_BYTES},
-    node::{Node, NodeError},
+    model::{Instance, InstanceKey, Selector, limits::MESSAGE_MAX_BYTES},
+    node::{Freshness, Node, NodeError},
     peer::PeerError,
     registry::State,
     wire::{
         ApiError, FieldErrors, Path,
-        header::Header,
         instance::encoded,
         internal::ForwardPageRequest,
         page_token::{Cursor, PageToken},
         request::{Consistency, PageRequest},
+        v1,
     },
 };
 
@@ -42,54 +42,81 @@ const FIELD_OVERHEAD_BYTES: usize = 6;
 /// the thread for too long.
 const INLINE_SCAN_MAX: usize = 20_000;
 
-/// An error reading a page locally.
-#[derive(Debug)]
-pub(super) enum PageError {
-    /// Another node has pinned the list's state.
-    PinnedBy(NodeId),
-    Failed(Status),
+/// A request extension that marks requests from other nodes, which must not be forwarded again.
+#[derive(Clone)]
+struct AlreadyForwarded;
+
+/// Serves a paged read. Calls `respond` with the current state for the first page, and with the pinned state for later
+/// pages. If another node holds the pin, forwards the call to that node's handler for `method` instead.
+pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = Result<R, Status>>>(
+    node: &'a Node,
+    method: &str,
+    call: &Request<impl Message>,
+    request: PageRequest<C>,
+    respond: impl FnOnce(v1::Header, Page<'a, C>) -> F,
+) -> Result<Response<R>, Status> {
+    let deadline = deadline(call.metadata());
+    let (header, state) = match &request.token {
+        None => read(node, request.read, deadline).await?,
+        Some(token) if token.cluster_id != node.cluster_id() => {
+            let errors = FieldErrors::one(&Path::Root.field("page_token"), "belongs to another cluster");
+            return Err(read_error(errors));
+        }
+        Some(token) if token.node_id == node.node_id() => {
+            let state = node.pins().get(token.pin_id).ok_or_else(page_expired)?;
+            // Pin ids are reused after a restart. Comparing revisions detects a token from the previous process.
+            if state.revision() != token.revision {
+                return Err(page_expired());
+            }
+            // Later pages inherit the first page's consistency. The age of a pinned state isn't tracked.
+            let freshness = match request.read.consistency {
+                Consistency::Linearizable => Freshness::Linearizable,
+                Consistency::Stale { .. } => Freshness::Stale(None),
+            };
+            (header(node, state.revision(), freshness), state)
+        }
+        Some(_) if call.extensions().get::<AlreadyForwarded>().is_some() => return Err(page_expired()),
+        Some(token) => {
+            let forward = ForwardPageRequest {
+                method: method.into(),
+                request: call.get_ref().encode_to_vec(),
+            };
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            return match node.peers().forward_page(token.node_id, forward, timeout).await {
+                Ok(reply) => R::decode(Bytes::from(reply.response))
+                    .map(Response::new)
+                    .map_err(|_| page_expired()),
+                // Pass API errors on to the client. Any other error means that the other node is unavailable.
+                Err(PeerError::Remote(status)) if ApiError::from_status(&status).is_some() => Err(status),
+                Err(_) => Err(page_expired()),
+            };
+        }
+    };
+    respond(header, Page { node, request, state }).await.map(Response::new)
 }
 
-impl From<Status> for PageError {
-    fn from(status: Status) -> Self {
-        Self::Failed(status)
-    }
+/// Decodes a request that another node has forwarded, passes it to its handler, and encodes the response.
+pub(super) async fn serve_forwarded<
+    Q: Message + Default,
+    R: Message,
+    F: Future<Output = Result<Response<R>, Status>>,
+>(
+    encoded: &[u8],
+    handler: impl FnOnce(Request<Q>) -> F,
+) -> Result<Vec<u8>, Status> {
+    let mut request = Request::new(Q::decode(encoded).map_err(|_| page_expired())?);
+    request.extensions_mut().insert(AlreadyForwarded);
+    Ok(handler(request).await?.get_ref().encode_to_vec())
 }
 
-impl From<FieldErrors> for PageError {
-    fn from(errors: FieldErrors) -> Self {
-        Self::Failed(invalid_read(errors))
-    }
-}
-
-/// A page that is being read, and the state that it is read from.
+/// A page request and the state that serves it.
 pub(super) struct Page<'a, C> {
     node: &'a Node,
     request: PageRequest<C>,
     pub(super) state: State,
-    freshness: Freshness,
 }
 
-impl<'a, C: Cursor> Page<'a, C> {
-    /// Reads the current state for a first page, or looks up the pinned state for a later one.
-    pub(super) async fn open(node: &'a Node, request: PageRequest<C>, deadline: Instant) -> Result<Self, PageError> {
-        let (freshness, state) = match (&request.token, request.read.consistency) {
-            (None, _) => {
-                let read = read(node, request.read, deadline).await?;
-                (Freshness::from_read(&read), read.state)
-            }
-            // Later pages inherit the first page's consistency. The age of a pinned state isn't tracked.
-            (Some(token), Consistency::Linearizable) => (Freshness::Linearizable, pinned_state(node, token)?),
-            (Some(token), Consistency::Stale { .. }) => (Freshness::Stale(None), pinned_state(node, token)?),
-        };
-        Ok(Self {
-            node,
-            request,
-            state,
-            freshness,
-        })
-    }
-
+impl<C: Cursor> Page<'_, C> {
     /// Returns the maximum number of elements.
     pub(super) fn size(&self) -> usize {
         self.request.size
@@ -98,10 +125,6 @@ impl<'a, C: Cursor> Page<'a, C> {
     /// Returns the key of the previous page's last element.
     pub(super) fn after(&self) -> Option<&C> {
         self.request.token.as_ref().map(|token| &token.after)
-    }
-
-    pub(super) fn header(&self) -> Header<'a> {
-        header(self.node, self.state.revision(), self.freshness)
     }
 
     /// Takes as many messages as fit into the page, and returns them with the next page's token.
@@ -135,73 +158,36 @@ impl<'a, C: Cursor> Page<'a, C> {
     }
 }
 
-fn pinned_state<C>(node: &Node, token: &PageToken<C>) -> Result<State, PageError> {
-    if token.cluster_id != node.cluster_id() {
-        return Err(FieldErrors::one(&Path::Root.field("page_token"), "belongs to another cluster").into());
-    }
-    if token.node_id != node.node_id() {
-        return Err(PageError::PinnedBy(token.node_id));
-    }
-    // Pin ids are reused after a restart. Comparing revisions detects a token from the previous process.
-    let state = node
-        .pins()
-        .get(token.pin_id)
-        .filter(|state| state.revision() == token.revision);
-    state.ok_or_else(|| page_expired().into())
-}
-
-/// Requests a page from the node that has pinned its state. If that fails, the client has to restart the list.
-pub(super) async fn forward_page<R: Message + Default>(
-    node: &Node,
-    to: NodeId,
-    request: ForwardPageRequest,
-    deadline: Instant,
-) -> Result<R, Status> {
-    let timeout: Duration = deadline.saturating_duration_since(Instant::now());
-    match node.peers().forward_page(to, request, timeout).await {
-        Ok(reply) => R::decode(Bytes::from(reply.response)).map_err(|_| page_expired()),
-        // Pass API errors on to the client. Any other error means that the other node is unavailable.
-        Err(PeerError::Remote(status)) if ApiError::from_status(&status).is_some() => Err(status),
-        Err(_) => Err(page_expired()),
-    }
-}
-
 /// Returns the error for a list that can't be continued.
 pub(super) fn page_expired() -> Status {
-    error_status(NodeError::PageExpired, CallKind::Read)
+    read_error(NodeError::PageExpired)
 }
 
 /// The elements of one page.
 #[derive(Debug)]
 pub(super) struct FilledPage<T> {
     pub(super) elements: Vec<T>,
-    /// Whether the list has more elements.
+    /// True if the list has more elements.
     pub(super) more: bool,
 }
 
 /// Takes elements until `count` or `max_bytes` is reached. Always takes the first element, even if it is too large, so
 /// that the list makes progress.
 pub(super) fn fill<T>(
-    elements: impl Iterator<Item = T>,
+    candidates: impl Iterator<Item = T>,
     count: usize,
     max_bytes: usize,
     encoded_len: impl Fn(&T) -> usize,
 ) -> FilledPage<T> {
-    let (mut page, mut bytes) = (Vec::new(), 0);
-    for element in elements {
+    let (mut elements, mut bytes) = (Vec::new(), 0);
+    for element in candidates {
         bytes += encoded_len(&element) + FIELD_OVERHEAD_BYTES;
-        if !page.is_empty() && (page.len() >= count || bytes > max_bytes) {
-            return FilledPage {
-                elements: page,
-                more: true,
-            };
+        if !elements.is_empty() && (elements.len() >= count || bytes > max_bytes) {
+            return FilledPage { elements, more: true };
         }
-        page.push(element);
+        elements.push(element);
     }
-    FilledPage {
-        elements: page,
-        more: false,
-    }
+    FilledPage { elements, more: false }
 }
 
 /// Returns a page of the instances that match `selector`.
@@ -211,27 +197,18 @@ pub(super) async fn fill_instances(
     after: Option<InstanceKey>,
     count: usize,
     max_bytes: usize,
-) -> Result<FilledPage<Arc<Instance>>, Status> {
+) -> Result<FilledPage<Arc<Instance>>, NodeError> {
+    let scan = move |state: &State, selector: &Selector| {
+        let records = state.select(selector, after.as_ref()).cloned();
+        fill(records, count, max_bytes, |record| encoded(record).len())
+    };
     let has_filter = selector.serving || !selector.matches.is_empty();
     if !has_filter || state.instance_count() <= INLINE_SCAN_MAX {
-        return Ok(select(state, selector, after.as_ref(), count, max_bytes));
+        return Ok(scan(state, selector));
     }
     let (state, selector) = (state.clone(), selector.clone());
-    blocking::run(move || select(&state, &selector, after.as_ref(), count, max_bytes))
-        .await
-        .map_err(|_| error_status(NodeError::ShuttingDown, CallKind::Read))
-}
-
-fn select(
-    state: &State,
-    selector: &Selector,
-    after: Option<&InstanceKey>,
-    count: usize,
-    max_bytes: usize,
-) -> FilledPage<Arc<Instance>> {
-    fill(state.select(selector, after).cloned(), count, max_bytes, |record| {
-        encoded(record).len()
-    })
+    let page = blocking::run(move || scan(&state, &selector)).await;
+    page.map_err(|_| NodeError::ShuttingDown)
 }
 
 #[cfg(test)]

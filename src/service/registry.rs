@@ -1,22 +1,25 @@
-//! The `roster.v1.Registry` service, and the steps that all write handlers share.
+//! The `roster.v1.Registry` service, and the code shared by all write handlers.
+
+use std::sync::Arc;
 
 use rand::Rng as _;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{Freshness, ResponseStream, deadline, header, read},
-    lists,
-    status::{CallKind, error_status, instance_not_found, invalid_read, invalid_write},
+    call::{ResponseStream, RpcResult, deadline, encode, header, read},
+    paging::{PAGE_MAX_BYTES, fill_instances, serve_forwarded, serve_page},
+    status::{invalid_write, not_found, read_error, write_error},
     watch,
 };
 use crate::{
-    model::{Instance, InstanceId},
-    node::{Node, NodeError},
-    registry::{BatchRegister, Command, Outcome},
+    model::InstanceId,
+    node::{Freshness, Node, NodeError},
+    registry::{BatchRegister, Command, Outcome, Rejection},
     wire::{
-        header::Header,
         instance::{encoded, encoded_uncached},
+        lease::count_to_proto,
+        member::position_to_proto,
         raw,
         reply::register_effect_to_proto,
         request::{self, Write, WriteRequest},
@@ -26,36 +29,38 @@ use crate::{
     },
 };
 
-#[derive(Clone)]
 pub(super) struct RegistryService {
-    node: Node,
+    pub(super) node: Node,
 }
 
 impl RegistryService {
-    pub(super) fn new(node: Node) -> Self {
-        Self { node }
+    /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
+    pub(super) async fn forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
+        Some(match method {
+            "List" => serve_forwarded(request, |request| self.list(request)).await,
+            "ListServices" => serve_forwarded(request, |request| self.list_services(request)).await,
+            "ListNamespaces" => serve_forwarded(request, |request| self.list_namespaces(request)).await,
+            _ => return None,
+        })
     }
 }
 
 #[tonic::async_trait]
 impl Registry for RegistryService {
-    async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<raw::RegisterResponse>, Status> {
+    async fn register(&self, request: Request<v1::RegisterRequest>) -> RpcResult<raw::RegisterResponse> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::Register)).await?;
         let Outcome::Registered { instance, effect } = outcome else {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(raw::RegisterResponse {
-            header: header.encoded(),
-            renew_after: renew_after(&instance),
+            header: encode(&header),
+            renew_after: instance.lease.map(|(_, ttl)| duration_to_proto(ttl.renew_after())),
             instance: encoded_uncached(&instance),
             outcome: register_effect_to_proto(effect).into(),
         }))
     }
 
-    async fn batch_register(
-        &self,
-        request: Request<v1::BatchRegisterRequest>,
-    ) -> Result<Response<v1::BatchRegisterResponse>, Status> {
+    async fn batch_register(&self, request: Request<v1::BatchRegisterRequest>) -> RpcResult<v1::BatchRegisterResponse> {
         let deadline = deadline(request.metadata());
         let batch = validate_write(WriteRequest::BatchRegister(request.into_inner()))?;
         let Command::BatchRegister(BatchRegister { instances, .. }) = &batch.request.command else {
@@ -67,101 +72,139 @@ impl Registry for RegistryService {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::BatchRegisterResponse {
-            header: Some(header.to_proto()),
+            header: Some(header),
             ids,
             changed,
         }))
     }
 
-    async fn update(&self, request: Request<v1::UpdateRequest>) -> Result<Response<raw::UpdateResponse>, Status> {
+    async fn update(&self, request: Request<v1::UpdateRequest>) -> RpcResult<raw::UpdateResponse> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::Update)).await?;
         let Outcome::Updated { instance, changed } = outcome else {
             return Err(unexpected_outcome());
         };
-        let instance = instance.ok_or_else(|| error_status(NodeError::OutcomeForgotten, CallKind::Write))?;
+        let instance = instance.ok_or_else(|| write_error(NodeError::OutcomeForgotten))?;
         Ok(Response::new(raw::UpdateResponse {
-            header: header.encoded(),
+            header: encode(&header),
             instance: encoded_uncached(&instance),
             changed,
         }))
     }
 
-    async fn deregister(
-        &self,
-        request: Request<v1::DeregisterRequest>,
-    ) -> Result<Response<v1::DeregisterResponse>, Status> {
+    async fn deregister(&self, request: Request<v1::DeregisterRequest>) -> RpcResult<v1::DeregisterResponse> {
         let (header, outcome) = write(&self.node, request.map(WriteRequest::Deregister)).await?;
         let Outcome::Deregistered { existed } = outcome else {
             return Err(unexpected_outcome());
         };
         Ok(Response::new(v1::DeregisterResponse {
-            header: Some(header.to_proto()),
+            header: Some(header),
             existed,
         }))
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<raw::GetResponse>, Status> {
+    async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<raw::GetResponse> {
         let deadline = deadline(request.metadata());
-        let (key, options) = request::get(request.into_inner()).map_err(invalid_read)?;
-        let read = read(&self.node, options, deadline).await?;
-        let Some(instance) = read.state.instance(&key) else {
-            return Err(instance_not_found(key, read.state.revision()));
+        let (key, options) = request::get(request.into_inner()).map_err(read_error)?;
+        let (header, state) = read(&self.node, options, deadline).await?;
+        let Some(instance) = state.instance(&key) else {
+            return Err(not_found(Rejection::InstanceNotFound(key), state.revision()));
         };
         Ok(Response::new(raw::GetResponse {
-            header: header(&self.node, read.state.revision(), Freshness::from_read(&read)).encoded(),
+            header: encode(&header),
             instance: encoded(instance),
         }))
     }
 
-    async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<raw::ListResponse>, Status> {
-        lists::serve(&self.node, request).await
+    async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<raw::ListResponse> {
+        let (selector, page) = request::list(request.get_ref().clone()).map_err(read_error)?;
+        serve_page(&self.node, "List", &request, page, |header, page| async move {
+            let (selector, after) = (Arc::new(selector), page.after().cloned());
+            let records = fill_instances(&page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await;
+            let records = records.map_err(read_error)?;
+            let last = records.elements.last().filter(|_| records.more);
+            Ok(raw::ListResponse {
+                header: encode(&header),
+                instances: records.elements.iter().map(|record| encoded(record)).collect(),
+                next_page_token: page.next_token(last.map(|record| record.key().clone())),
+                position: encode(&position_to_proto(self.node.position(page.state.revision()))),
+            })
+        })
+        .await
     }
 
-    async fn list_services(
-        &self,
-        request: Request<v1::ListServicesRequest>,
-    ) -> Result<Response<v1::ListServicesResponse>, Status> {
-        lists::serve(&self.node, request).await
+    async fn list_services(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {
+        let (namespace, page) = request::list_services(request.get_ref()).map_err(read_error)?;
+        serve_page(&self.node, "ListServices", &request, page, |header, page| async move {
+            let summaries = page.state.services(namespace.as_ref(), page.after());
+            let (services, next_page_token) = page.fill(summaries.map(|summary| {
+                let message = v1::ServiceSummary {
+                    namespace: summary.namespace.to_string(),
+                    service: summary.service.to_string(),
+                    starting: count_to_proto(summary.starting),
+                    up: count_to_proto(summary.up),
+                    draining: count_to_proto(summary.draining),
+                    down: count_to_proto(summary.down),
+                    mod_revision: summary.mod_revision.as_i64(),
+                };
+                ((summary.namespace, summary.service), message)
+            }));
+            Ok(v1::ListServicesResponse {
+                header: Some(header),
+                services,
+                next_page_token,
+            })
+        })
+        .await
     }
 
     async fn list_namespaces(
         &self,
         request: Request<v1::ListNamespacesRequest>,
-    ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
-        lists::serve(&self.node, request).await
+    ) -> RpcResult<v1::ListNamespacesResponse> {
+        let page = request::list_namespaces(request.get_ref()).map_err(read_error)?;
+        serve_page(
+            &self.node,
+            "ListNamespaces",
+            &request,
+            page,
+            |header, page| async move {
+                let (namespaces, next_page_token) = page.fill(page.state.namespaces(page.after()).map(|summary| {
+                    let message = v1::NamespaceSummary {
+                        namespace: summary.namespace.to_string(),
+                        services: count_to_proto(summary.services),
+                        instances: count_to_proto(summary.instances),
+                    };
+                    (summary.namespace, message)
+                }));
+                Ok(v1::ListNamespacesResponse {
+                    header: Some(header),
+                    namespaces,
+                    next_page_token,
+                })
+            },
+        )
+        .await
     }
 
     type WatchStream = ResponseStream<raw::SharedWatchResponse>;
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let deadline = deadline(request.metadata());
-        watch::serve_watch(self.node.clone(), request.into_inner(), deadline)
-            .await
-            .map(Response::new)
+    async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
+        watch::serve_watch(self.node.clone(), request).await.map(Response::new)
     }
 
     type WatchManyStream = ResponseStream<raw::SharedWatchResponse>;
 
-    async fn watch_many(
-        &self,
-        request: Request<Streaming<v1::WatchManyRequest>>,
-    ) -> Result<Response<Self::WatchManyStream>, Status> {
-        Ok(Response::new(watch::serve_watch_many(
-            self.node.clone(),
-            request.into_inner(),
-        )))
+    async fn watch_many(&self, request: Request<Streaming<v1::WatchManyRequest>>) -> RpcResult<Self::WatchManyStream> {
+        let stream = watch::serve_watch_many(self.node.clone(), request.into_inner());
+        Ok(Response::new(stream))
     }
-}
-
-fn renew_after(instance: &Instance) -> Option<prost_types::Duration> {
-    instance.lease.map(|(_, ttl)| duration_to_proto(ttl.renew_after()))
 }
 
 /// Validates a write and proposes it. Returns the header of the response, and the outcome.
 pub(super) fn write(
     node: &Node,
     request: Request<WriteRequest>,
-) -> impl Future<Output = Result<(Header<'_>, Outcome), Status>> {
+) -> impl Future<Output = Result<(v1::Header, Outcome), Status>> {
     let deadline = deadline(request.metadata());
     // Validate outside the async block, so that the future doesn't capture the request.
     let write = validate_write(request.into_inner());
@@ -172,9 +215,8 @@ fn validate_write(request: WriteRequest) -> Result<Write, Status> {
     Write::new(request, random_id).map_err(invalid_write)
 }
 
-async fn execute(node: &Node, write: Write, deadline: Instant) -> Result<(Header<'_>, Outcome), Status> {
-    let result = node.write(write, deadline).await;
-    let (revision, outcome) = result.map_err(|error| error_status(error, CallKind::Write))?;
+async fn execute(node: &Node, write: Write, deadline: Instant) -> Result<(v1::Header, Outcome), Status> {
+    let (revision, outcome) = node.write(write, deadline).await.map_err(write_error)?;
     Ok((header(node, revision, Freshness::Linearizable), outcome))
 }
 
@@ -187,5 +229,5 @@ fn random_id() -> InstanceId {
 /// Returns the error for an outcome that doesn't belong to the command. Only a bug in Roster can cause it.
 pub(super) fn unexpected_outcome() -> Status {
     tracing::error!("outcome does not match the command");
-    error_status(NodeError::OutcomeUnknown, CallKind::Write)
+    write_error(NodeError::OutcomeUnknown)
 }

@@ -9,43 +9,46 @@ use crate::{
     wire::{ApiError, FieldErrors, Reason, WriteOutcome},
 };
 
-/// The kind of a call. Only the error of a write says whether the write may have been applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CallKind {
-    /// A call that changes nothing.
-    Read,
-    /// A call that may have an effect.
-    Write,
+/// Returns the status of a failed read.
+pub(super) fn read_error(error: impl Into<ApiError>) -> Status {
+    error.into().into_status()
 }
 
-/// Converts a node error to a gRPC status.
-pub(super) fn error_status(error: NodeError, kind: CallKind) -> Status {
-    to_api_error(error, kind).into_status()
+/// Returns the status of a failed write, which says whether the write may have been applied.
+pub(super) fn write_error(error: NodeError) -> Status {
+    let outcome = match error {
+        NodeError::LeaderChanged | NodeError::OutcomeUnknown | NodeError::OutcomeForgotten | NodeError::QuorumLost => {
+            WriteOutcome::Unknown
+        }
+        NodeError::Rejected { .. }
+        | NodeError::NoLeader
+        | NodeError::NoQuorum { .. }
+        | NodeError::Behind
+        | NodeError::TooStale { .. }
+        | NodeError::ShuttingDown
+        | NodeError::Overloaded { .. }
+        | NodeError::RevisionInFuture { .. }
+        | NodeError::PageExpired
+        | NodeError::TooManyWatches { .. }
+        | NodeError::DiskFull => WriteOutcome::NotApplied,
+    };
+    with_outcome(error.into(), outcome)
 }
 
-/// Returns the status for a request with invalid fields.
-pub(super) fn invalid_fields(errors: FieldErrors, kind: CallKind) -> Status {
-    let mut api_error = ApiError::from(errors);
-    api_error.outcome = (kind == CallKind::Write).then_some(WriteOutcome::NotApplied);
-    api_error.into_status()
+/// Returns the status of a write with invalid fields.
+pub(super) fn invalid_write(errors: FieldErrors) -> Status {
+    with_outcome(errors.into(), WriteOutcome::NotApplied)
 }
 
-/// Returns the status for an instance that doesn't exist at `revision`.
-pub(super) fn instance_not_found(key: InstanceKey, revision: Revision) -> Status {
-    not_found(Rejection::InstanceNotFound(key), revision)
+pub(super) fn with_outcome(mut error: ApiError, outcome: WriteOutcome) -> Status {
+    error.outcome = Some(outcome);
+    error.into_status()
 }
 
-/// Returns the status for a lease that doesn't exist at `revision`.
-pub(super) fn lease_not_found(id: crate::model::LeaseId, revision: Revision) -> Status {
-    not_found(Rejection::LeaseNotFound(id), revision)
-}
-
-/// Returns a not-found status with the revision of the read. The revision goes into the details, because errors have no
+/// Returns the status of a read that found nothing. The revision goes into the details, because errors have no
 /// response header.
-fn not_found(rejection: Rejection, revision: Revision) -> Status {
-    let mut api_error = rejection_to_api_error(rejection);
-    api_error.revision = Some(revision.0);
-    api_error.into_status()
+pub(super) fn not_found(rejection: Rejection, revision: Revision) -> Status {
+    read_error(NodeError::Rejected { rejection, revision })
 }
 
 /// Returns the status for a stream whose next message can't be read. Transport errors pass through unchanged.
@@ -60,132 +63,101 @@ pub(super) fn stream_error(status: Status) -> Status {
 pub(super) fn malformed_request(problem: &str) -> Status {
     let mut api_error = ApiError::new(Reason::InvalidField, format!("cannot read the request: {problem}"));
     api_error.violations.push(("request".into(), problem.into()));
-    api_error.outcome = Some(WriteOutcome::NotApplied);
-    api_error.into_status()
+    with_outcome(api_error, WriteOutcome::NotApplied)
 }
 
-pub(super) fn to_api_error(error: NodeError, kind: CallKind) -> ApiError {
-    let message = error.to_string();
-    let mut outcome_unknown = false;
-    let mut api_error = match error {
-        NodeError::Rejected { rejection, revision } => {
-            let mut api_error = rejection_to_api_error(rejection);
-            // A revision mismatch already carries the record's revision, which is what the client needs.
-            api_error.revision.get_or_insert(revision.0);
-            api_error
+impl From<NodeError> for ApiError {
+    fn from(error: NodeError) -> Self {
+        let message = error.to_string();
+        let new = |reason| Self::new(reason, message);
+        match error {
+            NodeError::Rejected { rejection, revision } => {
+                let mut error = rejection_to_api_error(rejection);
+                // A revision mismatch already carries the record's revision, which is what the client needs.
+                error.revision.get_or_insert(revision.0);
+                error
+            }
+            NodeError::NoLeader => new(Reason::NoLeader),
+            NodeError::NoQuorum { leader } => Self {
+                leader: leader.map(|name| name.to_string()),
+                ..new(Reason::NoQuorum)
+            },
+            NodeError::Behind => new(Reason::NotReady),
+            NodeError::LeaderChanged => new(Reason::LeaderChanged),
+            NodeError::OutcomeUnknown | NodeError::OutcomeForgotten => new(Reason::OutcomeUnknown),
+            NodeError::QuorumLost => new(Reason::NoQuorum),
+            NodeError::TooStale { age, max_age } => Self {
+                metadata: [("age_ms", age), ("max_age_ms", Some(max_age))]
+                    .into_iter()
+                    .filter_map(|(key, age)| Some((key.to_owned(), age?.as_millis().to_string())))
+                    .collect(),
+                ..new(Reason::TooStale)
+            },
+            NodeError::ShuttingDown => new(Reason::ShuttingDown),
+            NodeError::Overloaded { what } => with_quota(new(Reason::Overloaded), "node", format!("queued {what}")),
+            NodeError::RevisionInFuture { current, .. } => Self {
+                revision: Some(current.0),
+                ..new(Reason::RevisionInFuture)
+            },
+            NodeError::PageExpired => new(Reason::PageExpired),
+            NodeError::TooManyWatches { limit } => {
+                with_quota(new(Reason::TooManyWatches), "node", format!("{limit} watches"))
+            }
+            NodeError::DiskFull => with_quota(
+                new(Reason::DiskFull),
+                "cluster",
+                "disk space on a majority of the nodes",
+            ),
         }
-        NodeError::NoLeader => ApiError::new(Reason::NoLeader, message),
-        NodeError::NoQuorum { leader } => {
-            let mut api_error = ApiError::new(Reason::NoQuorum, message);
-            api_error.leader = leader.map(|name| name.to_string());
-            api_error
-        }
-        NodeError::Behind => ApiError::new(Reason::NotReady, message),
-        NodeError::LeaderChanged => {
-            outcome_unknown = true;
-            ApiError::new(Reason::LeaderChanged, message)
-        }
-        NodeError::OutcomeUnknown | NodeError::OutcomeForgotten => {
-            outcome_unknown = true;
-            ApiError::new(Reason::OutcomeUnknown, message)
-        }
-        NodeError::QuorumLost => {
-            outcome_unknown = true;
-            ApiError::new(Reason::NoQuorum, message)
-        }
-        NodeError::TooStale { age, max_age } => {
-            let mut api_error = ApiError::new(Reason::TooStale, message);
-            api_error
-                .metadata
-                .extend(age.map(|age| ("age_ms".to_owned(), age.as_millis().to_string())));
-            api_error
-                .metadata
-                .insert("max_age_ms".to_owned(), max_age.as_millis().to_string());
-            api_error
-        }
-        NodeError::ShuttingDown => ApiError::new(Reason::ShuttingDown, message),
-        NodeError::Overloaded { what } => {
-            let quota = ("node".to_owned(), format!("queued {what}"));
-            with_quota(ApiError::new(Reason::Overloaded, message), quota)
-        }
-        NodeError::RevisionInFuture { current, .. } => {
-            let mut api_error = ApiError::new(Reason::RevisionInFuture, message);
-            api_error.revision = Some(current.0);
-            api_error
-        }
-        NodeError::PageExpired => ApiError::new(Reason::PageExpired, message),
-        NodeError::TooManyWatches { limit } => {
-            let quota = ("node".to_owned(), format!("{limit} watches"));
-            with_quota(ApiError::new(Reason::TooManyWatches, message), quota)
-        }
-        NodeError::DiskFull => {
-            let quota = ("cluster".to_owned(), "disk space on a majority of the nodes".to_owned());
-            with_quota(ApiError::new(Reason::DiskFull, message), quota)
-        }
-    };
-    api_error.outcome = match kind {
-        CallKind::Read => None,
-        CallKind::Write if outcome_unknown => Some(WriteOutcome::Unknown),
-        CallKind::Write => Some(WriteOutcome::NotApplied),
-    };
-    api_error
+    }
 }
 
 fn rejection_to_api_error(rejection: Rejection) -> ApiError {
     let message = rejection.to_string();
+    let new = |reason| ApiError::new(reason, message);
     let instance_resource = |key: &InstanceKey| Some(("instance".to_owned(), key.to_string()));
     let lease_resource = |id: crate::model::LeaseId| Some(("lease".to_owned(), id.to_string()));
     match rejection {
         Rejection::InstanceNotFound(key) => ApiError {
             resource: instance_resource(&key),
-            ..ApiError::new(Reason::InstanceNotFound, message)
+            ..new(Reason::InstanceNotFound)
         },
         Rejection::LeaseNotFound(id) => ApiError {
             resource: lease_resource(id),
-            ..ApiError::new(Reason::LeaseNotFound, message)
+            ..new(Reason::LeaseNotFound)
         },
         Rejection::LeaseExists { lease_id, ttl } => ApiError {
             resource: lease_resource(lease_id),
             metadata: [("ttl_ms".to_owned(), ttl.as_ms().to_string())].into(),
-            ..ApiError::new(Reason::LeaseExists, message)
+            ..new(Reason::LeaseExists)
         },
         Rejection::RevisionMismatch { key, current } => ApiError {
             resource: instance_resource(&key),
             revision: Some(current.0),
-            ..ApiError::new(Reason::RevisionMismatch, message)
+            ..new(Reason::RevisionMismatch)
         },
         Rejection::Fenced { key, current } => ApiError {
             resource: instance_resource(&key),
             metadata: [("incarnation".to_owned(), current.to_string())].into(),
-            ..ApiError::new(Reason::Fenced, message)
+            ..new(Reason::Fenced)
         },
         Rejection::TooManyInstances { lease_id, limit } => {
             let subject = lease_id.map_or_else(|| "cluster".to_owned(), |id| format!("lease {id}"));
-            let quota = (subject, format!("{limit} instances"));
-            with_quota(ApiError::new(Reason::TooManyInstances, message), quota)
+            with_quota(new(Reason::TooManyInstances), &subject, format!("{limit} instances"))
         }
         Rejection::TooManyLeases { limit } => {
-            let quota = ("cluster".to_owned(), format!("{limit} leases"));
-            with_quota(ApiError::new(Reason::TooManyLeases, message), quota)
+            with_quota(new(Reason::TooManyLeases), "cluster", format!("{limit} leases"))
         }
         Rejection::InvalidField { path, problem } => ApiError {
             violations: vec![(path, problem.to_string())],
-            ..ApiError::new(Reason::InvalidField, message)
+            ..new(Reason::InvalidField)
         },
     }
 }
 
-fn with_quota(mut api_error: ApiError, quota: (String, String)) -> ApiError {
-    api_error.quota = Some(quota);
-    api_error
-}
-
-pub(super) fn invalid_read(errors: FieldErrors) -> Status {
-    invalid_fields(errors, CallKind::Read)
-}
-
-pub(super) fn invalid_write(errors: FieldErrors) -> Status {
-    invalid_fields(errors, CallKind::Write)
+fn with_quota(mut error: ApiError, subject: &str, limit: impl Into<String>) -> ApiError {
+    error.quota = Some((subject.into(), limit.into()));
+    error
 }
 
 #[cfg(test)]
@@ -205,7 +177,7 @@ mod tests {
     }
 
     fn write_error(error: NodeError) -> ApiError {
-        let status = error_status(error, CallKind::Write);
+        let status = super::write_error(error);
         let api_error = ApiError::from_status(&status).unwrap();
         assert_eq!(status.code(), api_error.reason.code());
         assert!(!status.message().is_empty());
@@ -245,14 +217,17 @@ mod tests {
             write_error(NodeError::OutcomeForgotten).outcome,
             Some(WriteOutcome::Unknown)
         );
-        assert_eq!(to_api_error(NodeError::NoLeader, CallKind::Read).outcome, None);
+        assert_eq!(
+            ApiError::from_status(&read_error(NodeError::NoLeader)).unwrap().outcome,
+            None
+        );
     }
 
     #[test]
     fn not_found_error_has_revision() {
         for status in [
-            instance_not_found(key(), Revision(7)),
-            lease_not_found(LeaseId(3), Revision(7)),
+            not_found(Rejection::InstanceNotFound(key()), Revision(7)),
+            not_found(Rejection::LeaseNotFound(LeaseId(3)), Revision(7)),
         ] {
             let api_error = ApiError::from_status(&status).unwrap();
             assert_eq!((api_error.revision, api_error.outcome), (Some(7), None));

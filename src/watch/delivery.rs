@@ -1,4 +1,4 @@
-//! The start of a watch, its deliveries, and its errors.
+//! The types of the watch API: starting points, deliveries and errors.
 
 use std::{
     ops::Deref,
@@ -12,7 +12,7 @@ use crate::{
     registry::{RemoveReason, State},
 };
 
-/// The start of a watch.
+/// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     /// Start with a snapshot of the current state.
@@ -63,13 +63,13 @@ struct Inner {
 }
 
 impl Changes {
-    /// Returns whether other watchers have received the same changes, or may still receive them.
+    /// Returns true if other watchers have received the same changes, or may still receive them.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Returns the cache for the encoded step, which the first watcher to send the step fills.
+    /// Returns the cached encoding of these changes. The first watcher that sends them fills the cache.
     #[must_use]
     pub fn encoded(&self) -> &OnceLock<Bytes> {
         &self.0.encoded

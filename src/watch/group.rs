@@ -51,7 +51,7 @@ pub(super) enum WatcherState {
 #[derive(Clone, Debug)]
 pub(super) struct ResumePoint {
     pub(super) revision: Revision,
-    /// The state at `revision`, if the node installed a snapshot next.
+    /// The state at `revision`. Set only if the next change comes from an installed snapshot.
     pub(super) diff_base: Option<Arc<View>>,
 }
 
@@ -101,7 +101,7 @@ pub(super) fn key_hash(change: &Change) -> u64 {
 pub(super) struct Step {
     pub(super) changes: Changes,
     pub(super) revision: Revision,
-    /// Whether the watcher has caught up with its group after this step.
+    /// True if the watcher has caught up with its group after this step.
     pub(super) is_last: bool,
     last_offset: Offset,
     /// Keeps the old view alive until the hub's lock is released, because dropping a view can take seconds.
@@ -124,7 +124,7 @@ impl WatcherGroup {
         self.watchers.is_empty()
     }
 
-    /// Returns whether at least one watcher isn't lagged.
+    /// Returns true if at least one watcher isn't lagged.
     pub(super) fn has_cursors(&self) -> bool {
         !self.cursors.is_empty()
     }
@@ -136,7 +136,7 @@ impl WatcherGroup {
         self.unread.push_back(change);
     }
 
-    /// Returns whether the group has an unread change at or after `offset`.
+    /// Returns true if the group has an unread change at or after `offset`.
     pub(super) fn has_changes_from(&self, offset: Offset) -> bool {
         self.unread.back().is_some_and(|newest| newest.offset >= offset)
     }

@@ -35,7 +35,7 @@ pub struct HubLimits {
     pub queue_changes: usize,
     /// The maximum size of the unread changes per watcher.
     pub queue_bytes: usize,
-    /// The number of changes after which no more revisions are merged into a step.
+    /// The soft limit on the number of changes in a watch step. A revision is never split.
     pub step_changes: usize,
     /// The maximum number of open watches.
     pub watches: usize,
@@ -116,7 +116,7 @@ impl Hub {
         })
     }
 
-    /// Publishes a state, and wakes the watches that its changes affect.
+    /// Publishes a state, and wakes the affected watches in [`Watch::next`].
     ///
     /// `changes` must be all changes since the last published state, in revision order.
     pub fn publish(&self, state: State, applied: LogIndex, changes: Vec<Change>) {
@@ -317,7 +317,7 @@ impl Inner {
         let history = &mut self.history;
         let mut group_ids = Vec::new();
         for offset in start..history.end {
-            // Consecutive changes often belong to the same service, and then share one lookup.
+            // Consecutive changes often belong to the same service, so the previous lookup can be reused.
             let key = history.get(offset).key();
             let previous = (offset > start).then(|| history.get(offset - 1).key());
             if previous.is_none_or(|previous| previous.service != key.service || previous.namespace != key.namespace) {
@@ -357,14 +357,15 @@ pub struct Watch {
     /// The revision of the last delivery, or the start revision.
     position: Revision,
     initial_snapshot: Option<(Arc<View>, Option<ResetReason>)>,
-    /// The state after the snapshot or catch-up that is being sent. If the history is compacted in the meantime, the
-    /// watcher receives a diff against this state instead of another snapshot.
+    /// The state that the watcher reaches once the current snapshot or catch-up has been sent. If the history is
+    /// compacted in the meantime, the watcher receives a diff against this state instead of another snapshot.
     diff_base: Option<Arc<View>>,
     is_drained: bool,
 }
 
 impl Watch {
-    /// Waits for the next delivery. Call this only after sending the previous delivery to the client. Cancel-safe.
+    /// Waits for the next delivery, which `service/watch/running_watch.rs` encodes and sends. Call this only after
+    /// sending the previous delivery to the client. Cancel-safe.
     pub async fn next(&mut self) -> Delivery {
         let notify = Arc::clone(&self.notify);
         loop {
@@ -446,7 +447,7 @@ impl Watch {
         revision.max(self.position)
     }
 
-    /// Returns whether the watcher has received all matching changes that were published before this call.
+    /// Returns true if the watcher has received all matching changes that were published before this call.
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         let current = self.hub.revision();
@@ -454,7 +455,7 @@ impl Watch {
         self.position >= current || self.position() >= current
     }
 
-    /// Returns whether the last delivery was a regular step that left no unread changes.
+    /// Returns true if the last delivery was a regular step that left no unread changes.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.is_drained

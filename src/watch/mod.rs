@@ -1,8 +1,8 @@
 //! Publishes new states of the registry to readers and watches (ADR 5).
 //!
 //! [`Hub::publish`] appends the changes to one in-memory log, the *history*. Each watch is a *cursor* into the history.
-//! Watches with the same selector form a *group*, which indexes the offsets of its unread changes, so unrelated writes
-//! neither wake a watch nor have to be skipped. [`Watch::next`] returns a *step*: the changes of one or more whole
+//! Watches with the same selector form a *group*, which indexes the offsets of its unread changes, so a watch never
+//! wakes up for unrelated writes or scans past them. [`Watch::next`] returns a *step*: the changes of one or more whole
 //! revisions.
 //!
 //! Guarantees:

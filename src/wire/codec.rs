@@ -17,20 +17,12 @@ use tonic_prost::ProstDecoder;
 const INITIAL_BUFFER_BYTES: usize = 1024;
 /// The minimum growth of the buffer in bytes. If a response doesn't fit, more responses probably follow on the stream.
 const GROWTH_BYTES: usize = 4 * 1024;
-/// The number of bytes after which buffered responses of a stream are sent. tonic's own codec uses the same value.
+/// The flush threshold for a stream's buffered responses. tonic's own codec uses the same value.
 const YIELD_BYTES: usize = 32 * 1024;
 
 /// A codec that encodes `T` and decodes `U`.
-#[derive(Clone, Debug)]
-pub struct ResponseCodec<T, U> {
-    messages: PhantomData<(T, U)>,
-}
-
-impl<T, U> Default for ResponseCodec<T, U> {
-    fn default() -> Self {
-        Self { messages: PhantomData }
-    }
-}
+#[derive(Clone, Debug, Default)]
+pub struct ResponseCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Codec for ResponseCodec<T, U>
 where
@@ -39,11 +31,11 @@ where
 {
     type Encode = T;
     type Decode = U;
-    type Encoder = ResponseEncoder<T>;
+    type Encoder = Self;
     type Decoder = ProstDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ResponseEncoder { message: PhantomData }
+        Self(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -51,13 +43,7 @@ where
     }
 }
 
-/// The encoder of [`ResponseCodec`].
-#[derive(Clone, Debug)]
-pub struct ResponseEncoder<T> {
-    message: PhantomData<T>,
-}
-
-impl<T: Message> Encoder for ResponseEncoder<T> {
+impl<T: Message, U> Encoder for ResponseCodec<T, U> {
     type Item = T;
     type Error = Status;
 

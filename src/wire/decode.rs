@@ -1,9 +1,10 @@
-//! Decodes log records, snapshots and peer messages.
+//! Decodes log entries, snapshots and peer messages.
 
 use bytes::Buf;
 use prost::Message;
 
-use super::{FieldErrors, Path};
+use super::{FieldErrors, Path, field::Validator, v1};
+use crate::model::{InstanceKey, Ttl};
 
 /// An error in data from the disk or from another node.
 #[derive(Debug, thiserror::Error)]
@@ -48,9 +49,17 @@ pub fn decode_known<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeEr
 
 /// Returns the error for a `oneof` or a message that is missing.
 pub(super) fn missing_field(field: &str) -> DecodeError {
-    FieldErrors::one(
-        &Path::Root.field(field),
-        "is missing, or has a type that this version does not know",
-    )
-    .into()
+    invalid_field(field, "is missing, or has a type that this version does not know")
+}
+
+pub(super) fn invalid_field(field: &str, problem: impl std::fmt::Display) -> DecodeError {
+    FieldErrors::one(&Path::Root.field(field), problem).into()
+}
+
+pub(super) fn decode_ttl(field: &str, ms: u64) -> Result<Ttl, DecodeError> {
+    Ttl::from_ms(ms).map_err(|error| invalid_field(field, error))
+}
+
+pub(super) fn decode_key(field: &str, key: Option<v1::InstanceKey>) -> Result<InstanceKey, FieldErrors> {
+    Validator::run(|validator| validator.key(&Path::Root.field(field), key))
 }

@@ -1,10 +1,7 @@
 //! Delta encoding of lease ids: the first id, then the differences. The ids that a node renews are close together, so
 //! most of them take one or two bytes.
 
-use super::{
-    DecodeError,
-    field::{Path, Validator},
-};
+use super::{DecodeError, decode::invalid_field};
 use crate::model::LeaseId;
 
 /// Encodes ids, which must be ascending and unique.
@@ -12,40 +9,23 @@ use crate::model::LeaseId;
 pub fn ids_to_deltas(ids: &[LeaseId]) -> Vec<u64> {
     assert!(ids.is_sorted_by(|a, b| a < b), "lease ids must be ascending and unique");
     let mut previous = 0;
-    ids.iter()
-        .map(|id| {
-            let delta = id.0.saturating_sub(previous);
-            previous = id.0;
-            delta
-        })
-        .collect()
+    let delta = |id: &LeaseId| id.0 - std::mem::replace(&mut previous, id.0);
+    ids.iter().map(delta).collect()
 }
 
 /// Decodes ids. The result is ascending and unique, and doesn't contain 0.
 pub fn ids_from_deltas(deltas: &[u64]) -> Result<Vec<LeaseId>, DecodeError> {
-    Ok(Validator::run(|validator| {
-        validator.lease_ids(&Path::Root.field("renewals"), deltas)
-    })?)
-}
-
-impl Validator {
-    pub(crate) fn lease_ids(&mut self, path: &Path<'_>, deltas: &[u64]) -> Option<Vec<LeaseId>> {
-        let mut last = 0_u64;
-        let mut ids = Vec::with_capacity(deltas.len());
-        for (index, &delta) in deltas.iter().enumerate() {
-            last = match last.checked_add(delta) {
-                Some(id) if delta > 0 && i64::try_from(id).is_ok() => id,
-                _ => {
-                    return self.reject(
-                        &path.item(index),
-                        format_args!("decodes to an invalid lease id (delta {delta})"),
-                    );
-                }
-            };
-            ids.push(LeaseId(last));
+    let mut last = 0_u64;
+    let mut ids = Vec::with_capacity(deltas.len());
+    for (index, &delta) in deltas.iter().enumerate() {
+        last = last.saturating_add(delta);
+        if delta == 0 || i64::try_from(last).is_err() {
+            let problem = format!("decodes to an invalid lease id (delta {delta})");
+            return Err(invalid_field(&format!("renewals[{index}]"), problem));
         }
-        Some(ids)
+        ids.push(LeaseId(last));
     }
+    Ok(ids)
 }
 
 #[cfg(test)]

@@ -103,10 +103,6 @@ impl FieldErrors {
         &self.violations
     }
 
-    fn is_empty(&self) -> bool {
-        self.violations.is_empty()
-    }
-
     fn push(&mut self, path: &Path<'_>, problem: impl fmt::Display) {
         // Check the limit first, so that a request with a million invalid fields doesn't format a million violations.
         if self.violations.len() >= VIOLATIONS_MAX || self.bytes >= VIOLATIONS_MAX_BYTES {
@@ -141,11 +137,8 @@ impl From<FieldErrors> for ApiError {
     /// Returns an INVALID_FIELD error. For a write, the caller must set the outcome.
     fn from(errors: FieldErrors) -> Self {
         let mut detail = Self::new(Reason::InvalidField, errors.to_string());
-        detail.violations = errors
-            .violations()
-            .iter()
-            .map(|field| (field.path.clone(), field.problem.clone()))
-            .collect();
+        let to_pair = |violation: &Violation| (violation.path.clone(), violation.problem.clone());
+        detail.violations = errors.violations().iter().map(to_pair).collect();
         detail
     }
 }
@@ -163,10 +156,12 @@ impl Validator {
     pub(crate) fn run<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         let mut validator = Self::default();
         let value = validate(&mut validator);
-        value.filter(|_| validator.errors.is_empty()).ok_or(validator.errors)
+        value
+            .filter(|_| validator.errors.violations.is_empty())
+            .ok_or(validator.errors)
     }
 
-    /// Like [`Self::run`], for a message from the log, a snapshot or another node. Skips the API limits, because a
+    /// Like [`Self::run`], but for a message from the log, a snapshot or another node. Skips the API limits, because a
     /// release with higher limits may have accepted the message.
     pub(crate) fn run_stored<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         Self::run(|validator| {
@@ -175,7 +170,7 @@ impl Validator {
         })
     }
 
-    /// Returns whether the API limits apply.
+    /// Returns true if the API limits apply.
     pub(crate) fn enforces_limits(&self) -> bool {
         !self.stored
     }
@@ -208,10 +203,7 @@ impl Validator {
 
     /// Validates that a message is set.
     pub(crate) fn required<T>(&mut self, path: &Path<'_>, value: Option<T>) -> Option<T> {
-        if value.is_none() {
-            self.reject::<T>(path, "must be set");
-        }
-        value
+        self.accept(path, value.ok_or("must be set"))
     }
 
     /// Validates that a number isn't negative.
@@ -222,22 +214,32 @@ impl Validator {
         )
     }
 
-    /// Validates that an optional number isn't negative. Returns `None` if the field is invalid, and `Some(None)` if it
-    /// is unset.
-    pub(crate) fn optional_number(&mut self, path: &Path<'_>, value: Option<i64>) -> Option<Option<u64>> {
-        match value {
-            None => Some(None),
-            Some(value) => self.number(path, value).map(Some),
+    /// Decodes an enum, rejecting values that this release doesn't know.
+    pub(crate) fn enumeration<E: TryFrom<i32>>(&mut self, path: &Path<'_>, value: i32) -> Option<E> {
+        let known = E::try_from(value).map_err(|_| format!("has unknown value {value}"));
+        self.accept(path, known)
+    }
+
+    /// Validates the length and every element of a list. Returns `None` if any element is invalid.
+    pub(crate) fn list<T, U>(
+        &mut self,
+        path: &Path<'_>,
+        items: Vec<T>,
+        limit: usize,
+        validate: impl Fn(&mut Self, &Path<'_>, T) -> Option<U>,
+    ) -> Option<Vec<U>> {
+        let count = items.len();
+        self.max_len(path, count, limit)?;
+        let mut valid = Vec::with_capacity(count);
+        for (index, item) in items.into_iter().enumerate() {
+            valid.extend(validate(self, &path.item(index), item));
         }
+        (valid.len() == count).then_some(valid)
     }
 
     /// Validates a `bool` in a `oneof`, which must be true if set.
     pub(crate) fn must_be_true(&mut self, path: &Path<'_>, value: bool) -> Option<()> {
-        if value {
-            Some(())
-        } else {
-            self.reject(path, "must be true if it is set")
-        }
+        self.accept(path, value.then_some(()).ok_or("must be true if it is set"))
     }
 
     /// Validates the length of a list.

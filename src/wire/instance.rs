@@ -8,7 +8,7 @@ use prost::{Message as _, encoding::decode_varint};
 use super::{
     DecodeError,
     field::{Path, Validator, text_problem},
-    time::{timestamp_from_proto, timestamp_to_proto},
+    time::{duration_to_proto, timestamp_from_proto, timestamp_to_proto},
     v1,
     writer::Writer,
 };
@@ -48,16 +48,6 @@ pub fn status_to_proto(status: Status) -> v1::instance::Status {
     }
 }
 
-/// Decodes a status. Unknown values map to `DOWN`, as the API requires of clients.
-fn status_from_proto(status: i32) -> Status {
-    match v1::instance::Status::try_from(status) {
-        Ok(v1::instance::Status::Starting) => Status::Starting,
-        Ok(v1::instance::Status::Unspecified | v1::instance::Status::Up) => Status::Up,
-        Ok(v1::instance::Status::Draining) => Status::Draining,
-        Ok(v1::instance::Status::Down) | Err(_) => Status::Down,
-    }
-}
-
 /// Converts a complete record to protobuf.
 #[must_use]
 pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
@@ -69,12 +59,6 @@ pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
 #[must_use]
 pub fn encoded_put(instance: &Instance) -> Bytes {
     cached_put(instance).clone()
-}
-
-/// Returns an encoded change that puts a record at a revision other than its `mod_revision`.
-#[must_use]
-pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
-    encode_put(instance, revision)
 }
 
 /// Returns an encoded change that removes a record.
@@ -111,10 +95,12 @@ pub fn encoded_uncached(instance: &Instance) -> Bytes {
 fn cached_put(instance: &Instance) -> &Bytes {
     instance
         .encoded
-        .get_or_init(|| encode_put(instance, instance.mod_revision))
+        .get_or_init(|| encoded_put_at(instance, instance.mod_revision))
 }
 
-fn encode_put(instance: &Instance, revision: Revision) -> Bytes {
+/// Encodes a change that puts a record at `revision`, bypassing the cache.
+#[must_use]
+pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
     let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);
     let mut change = Writer(&mut bytes);
     change.enumeration(1, v1::change::Kind::Put.into());
@@ -166,11 +152,13 @@ impl Validator {
 
     /// Decodes a status, which must be known. Returns `None` if the field is invalid, and `Some(None)` if it is unset.
     pub(crate) fn status(&mut self, path: &Path<'_>, status: i32) -> Option<Option<Status>> {
-        match v1::instance::Status::try_from(status) {
-            Ok(v1::instance::Status::Unspecified) => Some(None),
-            Ok(_) => Some(Some(status_from_proto(status))),
-            Err(_) => self.reject(path, format_args!("has unknown value {status}")),
-        }
+        Some(match self.enumeration(path, status)? {
+            v1::instance::Status::Unspecified => None,
+            v1::instance::Status::Starting => Some(Status::Starting),
+            v1::instance::Status::Up => Some(Status::Up),
+            v1::instance::Status::Draining => Some(Status::Draining),
+            v1::instance::Status::Down => Some(Status::Down),
+        })
     }
 
     pub(crate) fn weight(&mut self, path: &Path<'_>, weight: u32) -> Option<u32> {
@@ -230,7 +218,7 @@ impl Validator {
         } = proto;
         let key = self.key(&path.field("key"), key);
         let address = self.address(&path.field("address"), address);
-        let ports = self.ports(&path.field("ports"), ports);
+        let ports = self.list(&path.field("ports"), ports, PORTS_MAX, Self::port);
         let weight = self.weight(&path.field("weight"), weight.unwrap_or(WEIGHT_DEFAULT));
         let region = self.text(&path.field("region"), region, LABEL_MAX_BYTES);
         let zone = self.text(&path.field("zone"), zone, LABEL_MAX_BYTES);
@@ -257,16 +245,6 @@ impl Validator {
             (size > RECORD_MAX_BYTES).then(|| format!("is {size} bytes long; at most {RECORD_MAX_BYTES} are allowed"))
         })?;
         Some(spec)
-    }
-
-    fn ports(&mut self, path: &Path<'_>, ports: Vec<v1::Port>) -> Option<Vec<Port>> {
-        self.max_len(path, ports.len(), PORTS_MAX)?;
-        let mut valid_ports = Vec::with_capacity(ports.len());
-        let count = ports.len();
-        for (index, port) in ports.into_iter().enumerate() {
-            valid_ports.extend(self.port(&path.item(index), port));
-        }
-        (valid_ports.len() == count).then_some(valid_ports)
     }
 
     fn port(&mut self, path: &Path<'_>, port: v1::Port) -> Option<Port> {
@@ -307,15 +285,12 @@ impl Validator {
         };
         let create_revision = self.number(&path.field("create_revision"), proto.create_revision);
         let mod_revision = self.number(&path.field("mod_revision"), proto.mod_revision);
-        let timestamp_ms =
-            |validator: &mut Self, name, proto: Option<prost_types::Timestamp>| match timestamp_from_proto(
-                proto.unwrap_or_default(),
-            ) {
-                Some(ms) => Some(ms),
-                None => validator.reject(&path.field(name), "must be a valid time after 1970"),
-            };
-        let registered_at_ms = timestamp_ms(self, "registered_at", proto.registered_at);
-        let updated_at_ms = timestamp_ms(self, "updated_at", proto.updated_at);
+        let mut timestamp_ms = |name, time: Option<prost_types::Timestamp>| {
+            let ms = timestamp_from_proto(time.unwrap_or_default());
+            self.accept(&path.field(name), ms.ok_or("must be a valid time after 1970"))
+        };
+        let registered_at_ms = timestamp_ms("registered_at", proto.registered_at);
+        let updated_at_ms = timestamp_ms("updated_at", proto.updated_at);
         let spec = self.spec(path, proto);
         let lease = match (lease_id?, ttl?) {
             (0, None) => None,
@@ -421,13 +396,12 @@ impl Writer<'_> {
         self.spec(spec);
         if let Some((lease_id, ttl)) = lease {
             self.number(20, lease_id.0);
-            self.duration(21, ttl.as_duration());
+            self.message(21, |message| duration_to_proto(ttl.as_duration()).encode_raw(message.0));
         }
         self.number(22, create_revision.0);
         self.number(23, mod_revision.0);
         for (tag, unix_ms) in [(24, *registered_at_ms), (25, *updated_at_ms)] {
-            let timestamp = timestamp_to_proto(unix_ms);
-            self.message(tag, |time| time.seconds_and_nanos(timestamp.seconds, timestamp.nanos));
+            self.message(tag, |message| timestamp_to_proto(unix_ms).encode_raw(message.0));
         }
     }
 }

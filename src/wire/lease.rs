@@ -1,10 +1,7 @@
 //! Leases and the results of renewals: `roster.v1.Lease` and `roster.v1.RenewResult`.
 
 use super::{time::duration_to_proto, v1};
-use crate::{
-    model::{LeaseId, LeaseInfo},
-    registry::RenewalOutcome,
-};
+use crate::{model::LeaseInfo, registry::RenewalOutcome};
 
 /// Converts a lease to protobuf.
 #[must_use]
@@ -20,7 +17,7 @@ pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
 
 /// Converts the result of a renewal to protobuf. `None` means that the renewal wasn't committed in time.
 #[must_use]
-pub fn renewal_to_proto(lease_id: LeaseId, renewal: Option<RenewalOutcome>) -> v1::RenewResult {
+pub fn renewal_to_proto(lease_id: i64, renewal: Option<RenewalOutcome>) -> v1::RenewResult {
     use v1::renew_result::Outcome;
     let (outcome, ttl, instances) = match renewal {
         Some(RenewalOutcome::Renewed { ttl, instances }) => (Outcome::Renewed, Some(ttl), instances),
@@ -28,7 +25,7 @@ pub fn renewal_to_proto(lease_id: LeaseId, renewal: Option<RenewalOutcome>) -> v
         None => (Outcome::Unconfirmed, None, 0),
     };
     v1::RenewResult {
-        lease_id: lease_id.as_i64(),
+        lease_id,
         outcome: outcome.into(),
         ttl: ttl.map(|ttl| duration_to_proto(ttl.as_duration())),
         instances: count_to_proto(instances),

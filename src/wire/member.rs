@@ -2,9 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use prost::Message as _;
-
 use super::{
     FieldErrors,
     field::{Path, Validator},
@@ -46,8 +43,7 @@ pub fn member_to_node_info(member: &Member) -> internal::NodeInfo {
 /// Decodes the members of a new cluster, which are all voters.
 pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<Member>, FieldErrors> {
     Validator::run(|validator| {
-        let root = Path::Root;
-        let path = root.field("members");
+        let path = Path::Root.field("members");
         if infos.len() > INITIAL_MEMBERS_MAX {
             let problem = format!(
                 "has {} members; a new cluster can have at most {INITIAL_MEMBERS_MAX}",
@@ -78,12 +74,6 @@ pub fn position_to_proto(position: Position) -> v1::Position {
         cluster_id: position.cluster_id.to_string(),
         revision: position.revision.as_i64(),
     }
-}
-
-/// Encodes a position, for embedding in a pre-encoded response.
-#[must_use]
-pub fn encoded_position(position: Position) -> Bytes {
-    position_to_proto(position).encode_to_vec().into()
 }
 
 impl Validator {

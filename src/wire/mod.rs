@@ -9,12 +9,11 @@
 //! | [`field`] | field validation and field paths |
 //! | [`decode`] | strict decoding of replicated data, and decode errors |
 //! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | conversions of the model types |
-//! | [`header`] | response headers |
 //! | [`codec`] | the server's gRPC codec |
 //! | [`page_token`] | opaque page tokens |
-//! | [`log`], [`snapshot`], [`reply`], [`deltas`] | log records, snapshots and messages between nodes |
+//! | [`log`], [`snapshot`], [`reply`], [`deltas`] | log entries, snapshots and messages between nodes |
 //! | [`settings`] | replicated settings |
-//! | `remembered_request` | the snapshot items that deduplicate retries |
+//! | `remembered_request` | snapshot items of the deduplication table |
 //! | `writer` | protobuf encoding without an intermediate message |
 //!
 //! [`v1`] (API messages), [`error`] (error details) and [`raw`] (pre-encoded responses) are re-exported from
@@ -24,7 +23,6 @@ pub mod codec;
 pub mod decode;
 pub mod deltas;
 pub mod field;
-pub mod header;
 pub mod instance;
 pub mod lease;
 pub mod log;
@@ -67,7 +65,7 @@ mod generated {
 /// The newest format of the log and the snapshots that this version supports.
 ///
 /// Increase it with every change to
-/// - the contents, the encoding or the order of log records and snapshot items, or of messages between peers other than
+/// - the contents, the encoding or the order of log entries and snapshot items, or of messages between peers other than
 ///   Hello;
 /// - a rule or a constant that [`Registry::apply`](crate::registry::Registry::apply) uses, such as the default
 ///   settings;

@@ -1,4 +1,4 @@
-//! Page tokens, which contain the position in a list as opaque text.
+//! Page tokens: opaque strings that encode where the next page of a list starts.
 //!
 //! ```text
 //! token = hex(version:u8 cluster_id:u64 node_id:u64 pin_id:u64 revision:u64 request_hash:u32 cursor:text crc32c:u32)
@@ -89,8 +89,8 @@ impl Cursor for InstanceKey {
 #[error("is invalid; use the next_page_token from the previous response")]
 pub struct PageTokenError;
 
-/// Returns a hash that identifies a list request, so that its page tokens aren't used with another one. `encoded` can
-/// have any format that is the same for equal requests.
+/// Returns a hash that identifies a list request, so that its page tokens aren't used with another one. `encoded` may
+/// be any canonical encoding of the request.
 #[must_use]
 pub fn request_hash(kind: &str, encoded: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(kind.as_bytes()), encoded)

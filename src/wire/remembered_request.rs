@@ -1,4 +1,4 @@
-//! The snapshot encoding of the request outcomes that deduplicate retries.
+//! The snapshot encoding of the request deduplication table.
 
 use std::sync::Arc;
 
@@ -6,14 +6,14 @@ use bytes::Bytes;
 
 use super::{
     DecodeError,
-    decode::missing_field,
+    decode::{decode_ttl, missing_field},
     field::{Path, Validator},
     instance::{instance_from_proto, instance_to_proto},
     internal::{self, request_item::Outcome as Proto},
     reply::{register_effect_from_proto, register_effect_to_proto, reply_from_proto, reply_to_proto},
 };
 use crate::{
-    model::{LeaseId, LeaseTime, LogIndex, Revision, Ttl},
+    model::{LeaseId, LeaseTime, LogIndex, Revision},
     registry::{CommandReply, FirstOutcome, RememberedRequest},
 };
 
@@ -113,13 +113,7 @@ fn registered_item_from_proto(item: internal::RegisteredItem) -> Result<(Revisio
     } = item;
     let lease = match lease_id {
         0 => None,
-        id => {
-            let root = Path::Root;
-            let ttl = Validator::run(|validator| {
-                validator.accept(&root.field("request.registered.ttl_ms"), Ttl::from_ms(ttl_ms))
-            })?;
-            Some((LeaseId(id), ttl))
-        }
+        id => Some((LeaseId(id), decode_ttl("request.registered.ttl_ms", ttl_ms)?)),
     };
     let outcome = FirstOutcome::Registered {
         effect: register_effect_from_proto(outcome)?,

@@ -7,7 +7,7 @@ use prost::Message as _;
 
 use super::{
     DecodeError,
-    decode::missing_field,
+    decode::{decode_key, decode_ttl, missing_field},
     field::{Path, Validator},
     instance::{encoded_uncached, instance_from_proto, key_to_proto},
     internal::{self, invalid_field::Problem},
@@ -15,7 +15,7 @@ use super::{
     v1,
 };
 use crate::{
-    model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseInfo, LogIndex, Revision, Ttl},
+    model::{Incarnation, Instance, LeaseId, LeaseInfo, LogIndex, Revision},
     registry::{CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, RenewalOutcome, Settings},
 };
 
@@ -92,7 +92,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             own,
         }) => Ok(Outcome::Granted(LeaseInfo {
             lease_id: LeaseId(lease_id),
-            ttl: decode_ttl(ttl_ms)?,
+            ttl: decode_ttl("ttl_ms", ttl_ms)?,
             remaining: Duration::from_millis(remaining_ms),
             instances,
             own,
@@ -173,18 +173,18 @@ fn rejection_to_proto(rejection: &Rejection) -> internal::Rejection {
 fn rejection_from_proto(rejection: internal::Rejection) -> Result<Rejection, DecodeError> {
     use internal::rejection::Rejection as Proto;
     Ok(match rejection.rejection.ok_or_else(|| missing_field("rejection"))? {
-        Proto::InstanceNotFound(instance) => Rejection::InstanceNotFound(decode_key(Some(instance))?),
+        Proto::InstanceNotFound(instance) => Rejection::InstanceNotFound(decode_key("key", Some(instance))?),
         Proto::LeaseNotFound(id) => Rejection::LeaseNotFound(LeaseId(id)),
         Proto::LeaseExists(internal::LeaseExists { lease_id, ttl_ms }) => Rejection::LeaseExists {
             lease_id: LeaseId(lease_id),
-            ttl: decode_ttl(ttl_ms)?,
+            ttl: decode_ttl("ttl_ms", ttl_ms)?,
         },
         Proto::RevisionMismatch(internal::RevisionMismatch { key, current }) => Rejection::RevisionMismatch {
-            key: decode_key(key)?,
+            key: decode_key("key", key)?,
             current: Revision(current),
         },
         Proto::Fenced(internal::Fenced { key, current }) => Rejection::Fenced {
-            key: decode_key(key)?,
+            key: decode_key("key", key)?,
             current: Incarnation(current),
         },
         Proto::TooManyInstances(internal::LimitReached { lease_id, limit }) => Rejection::TooManyInstances {
@@ -235,21 +235,15 @@ fn problem_from_proto(problem: i32, value: u64) -> Result<FieldProblem, DecodeEr
 /// Converts the results of renewals to protobuf. `revision` is the revision after the renewals.
 #[must_use]
 pub fn renewals_to_proto(renewals: &[RenewalOutcome], revision: Revision) -> internal::RenewalReplies {
-    let replies = renewals
-        .iter()
-        .map(|renewal| match renewal {
-            RenewalOutcome::Renewed { ttl, instances } => internal::RenewalReply {
-                ttl_ms: ttl.as_ms(),
-                instances: *instances,
-            },
-            RenewalOutcome::NotFound => internal::RenewalReply {
-                ttl_ms: 0,
-                instances: 0,
-            },
-        })
-        .collect();
+    let replies = renewals.iter().map(|renewal| match *renewal {
+        RenewalOutcome::Renewed { ttl, instances } => internal::RenewalReply {
+            ttl_ms: ttl.as_ms(),
+            instances,
+        },
+        RenewalOutcome::NotFound => internal::RenewalReply::default(),
+    });
     internal::RenewalReplies {
-        replies,
+        replies: replies.collect(),
         revision: revision.0,
     }
 }
@@ -262,7 +256,7 @@ pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<Re
         .map(|reply| match reply.ttl_ms {
             0 => Ok(RenewalOutcome::NotFound),
             ms => Ok(RenewalOutcome::Renewed {
-                ttl: decode_ttl(ms)?,
+                ttl: decode_ttl("ttl_ms", ms)?,
                 instances: reply.instances,
             }),
         })
@@ -272,16 +266,4 @@ pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<Re
 
 fn decode_record(instance: &Bytes) -> Result<Arc<Instance>, DecodeError> {
     instance_from_proto(v1::Instance::decode(&instance[..])?).map(Arc::new)
-}
-
-fn decode_key(key: Option<v1::InstanceKey>) -> Result<InstanceKey, DecodeError> {
-    Ok(Validator::run(|validator| {
-        validator.key(&Path::Root.field("key"), key)
-    })?)
-}
-
-fn decode_ttl(ms: u64) -> Result<Ttl, DecodeError> {
-    Ok(Validator::run(|validator| {
-        validator.accept(&Path::Root.field("ttl_ms"), Ttl::from_ms(ms))
-    })?)
 }

@@ -81,7 +81,7 @@ impl Validator {
         } = self.required(path, selector)?;
         let namespace = self.namespaces(path, &namespace, all_namespaces);
         let scope = self.scope(path, scope);
-        let matches = self.matches(&path.field("matches"), matches);
+        let matches = self.list(&path.field("matches"), matches, SELECTOR_MATCHES_MAX, Self::condition);
         Some(Selector {
             namespace: namespace?,
             scope: scope?,
@@ -93,7 +93,7 @@ impl Validator {
     fn scope(&mut self, path: &Path<'_>, scope: Option<v1::selector::Scope>) -> Option<Scope> {
         use v1::selector::Scope as Proto;
         match scope {
-            Some(Proto::Services(services)) => self.services(&path.field("services").field("names"), &services.names),
+            Some(Proto::Services(services)) => self.services(&path.field("services").field("names"), services.names),
             Some(Proto::ServicePrefix(prefix)) => {
                 let path = path.field("service_prefix");
                 let prefix = self.non_empty_text(&path, prefix, NAME_MAX_BYTES)?;
@@ -112,43 +112,28 @@ impl Validator {
         }
     }
 
-    fn services(&mut self, path: &Path<'_>, names: &[String]) -> Option<Scope> {
+    fn services(&mut self, path: &Path<'_>, names: Vec<String>) -> Option<Scope> {
         if names.is_empty() {
             return self.reject(path, "must not be empty");
         }
-        self.max_len(path, names.len(), SELECTOR_SERVICES_MAX)?;
-        let mut services = BTreeSet::new();
-        let mut valid = true;
-        for (index, name) in names.iter().enumerate() {
-            match self.accept(&path.item(index), ServiceName::parse(name)) {
-                Some(name) => drop(services.insert(name)),
-                None => valid = false,
-            }
-        }
-        valid.then_some(Scope::Services(services))
-    }
-
-    fn matches(&mut self, path: &Path<'_>, matches: Vec<v1::Match>) -> Option<Vec<Match>> {
-        self.max_len(path, matches.len(), SELECTOR_MATCHES_MAX)?;
-        let count = matches.len();
-        let mut parsed = Vec::with_capacity(count);
-        for (index, condition) in matches.into_iter().enumerate() {
-            parsed.extend(self.condition(&path.item(index), condition));
-        }
-        (parsed.len() == count).then_some(parsed)
+        let services = self.list(path, names, SELECTOR_SERVICES_MAX, |validator, path, name| {
+            validator.accept(path, ServiceName::parse(&name))
+        })?;
+        Some(Scope::Services(services.into_iter().collect()))
     }
 
     fn condition(&mut self, path: &Path<'_>, condition: v1::Match) -> Option<Match> {
         use v1::r#match::Op;
         let field = self.match_field(&path.field("field"), &condition.field);
-        let op = match Op::try_from(condition.op) {
-            Ok(Op::Unspecified) => self.reject(&path.field("op"), "must be set"),
-            Ok(op) => Some(op),
-            Err(_) => self.reject(&path.field("op"), format_args!("has unknown value {}", condition.op)),
+        let op = match self.enumeration(&path.field("op"), condition.op) {
+            Some(Op::Unspecified) => self.reject(&path.field("op"), "must be set"),
+            op => op,
         };
         let values_path = path.field("values");
-        let values = self.match_values(&values_path, field.as_ref(), condition.values);
-        let (field, op, values) = (field?, op?, values?);
+        let validate =
+            |validator: &mut Self, path: &Path<'_>, value| validator.match_value(path, field.as_ref(), value);
+        let values = self.list(&values_path, condition.values, MATCH_VALUES_MAX, validate);
+        let (field, op, values) = (field?, op?, BTreeSet::from_iter(values?));
         let op = match op {
             Op::In if !values.is_empty() => MatchOp::In(values),
             Op::NotIn if !values.is_empty() => MatchOp::NotIn(values),
@@ -182,29 +167,12 @@ impl Validator {
         }
     }
 
-    fn match_values(
-        &mut self,
-        path: &Path<'_>,
-        field: Option<&MatchField>,
-        values: Vec<String>,
-    ) -> Option<BTreeSet<String>> {
-        self.max_len(path, values.len(), MATCH_VALUES_MAX)?;
-        let mut valid = true;
-        let mut parsed = BTreeSet::new();
-        for (index, value) in values.into_iter().enumerate() {
-            let path = path.item(index);
-            let value = if field == Some(&MatchField::Status) {
-                // Statuses are case-insensitive in requests, so store the canonical name.
-                let name = Status::from_name(&value).map(|status| status.name().to_owned());
-                self.accept(&path, name.ok_or("must be STARTING, UP, DRAINING or DOWN"))
-            } else {
-                self.text(&path, value, METADATA_VALUE_MAX_BYTES)
-            };
-            match value {
-                Some(value) => drop(parsed.insert(value)),
-                None => valid = false,
-            }
+    fn match_value(&mut self, path: &Path<'_>, field: Option<&MatchField>, value: String) -> Option<String> {
+        if field != Some(&MatchField::Status) {
+            return self.text(path, value, METADATA_VALUE_MAX_BYTES);
         }
-        valid.then_some(parsed)
+        // Statuses are case-insensitive in requests, so store the canonical name.
+        let name = Status::from_name(&value).map(|status| status.name().to_owned());
+        self.accept(path, name.ok_or("must be STARTING, UP, DRAINING or DOWN"))
     }
 }

@@ -18,9 +18,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     DecodeError,
-    decode::missing_field,
+    decode::{decode_key, decode_ttl, missing_field},
     decode_known,
-    field::{Path, Validator},
     instance::{instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     remembered_request::{request_item_from_proto, request_item_to_proto},
@@ -28,7 +27,7 @@ use super::{
     writer::Writer,
 };
 use crate::{
-    model::{Incarnation, LeaseId, LeaseTime, Revision, Ttl},
+    model::{Incarnation, LeaseId, LeaseTime, Revision},
     registry::{Settings, SnapshotItem, State},
 };
 
@@ -97,7 +96,7 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
 }
 
 /// Decodes a snapshot item.
-pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeError> {
+fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeError> {
     use internal::snapshot_item::Item;
     let item = match item.item {
         None => return Err(missing_field("item")),
@@ -132,9 +131,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             deadline_ns,
         })) => SnapshotItem::Lease {
             lease_id: LeaseId(lease_id),
-            ttl: Validator::run(|validator| {
-                validator.accept(&Path::Root.field("lease").field("ttl_ms"), Ttl::from_ms(ttl_ms))
-            })?,
+            ttl: decode_ttl("lease.ttl_ms", ttl_ms)?,
             own,
             deadline: LeaseTime(deadline_ns),
         },
@@ -147,7 +144,7 @@ pub fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, Dec
             incarnation,
             until_ns,
         })) => SnapshotItem::Fence {
-            key: Validator::run(|validator| validator.key(&Path::Root.field("fence").field("key"), key))?,
+            key: decode_key("fence.key", key)?,
             incarnation: Incarnation(incarnation),
             until: LeaseTime(until_ns),
         },
@@ -213,12 +210,7 @@ impl<R: Read> ItemReader<R> {
             return Ok(None);
         };
         let valid_length = usize::try_from(length).ok().filter(|&length| length <= ITEM_MAX_BYTES);
-        let Some(length) = valid_length else {
-            return Err(DecodeError::TooLong {
-                claimed: length,
-                limit: ITEM_MAX_BYTES,
-            });
-        };
+        let length = valid_length.ok_or_else(|| too_long(length))?;
         self.buffer.resize(length, 0);
         self.body.read_exact(&mut self.buffer)?;
         Ok(Some(&self.buffer))
@@ -240,11 +232,13 @@ impl<R: Read> ItemReader<R> {
                 return Ok(Some(length));
             }
         }
-        Err(DecodeError::TooLong {
-            claimed: u64::MAX,
-            limit: ITEM_MAX_BYTES,
-        })
+        Err(too_long(u64::MAX))
     }
+}
+
+fn too_long(claimed: u64) -> DecodeError {
+    let limit = ITEM_MAX_BYTES;
+    DecodeError::TooLong { claimed, limit }
 }
 
 impl<R: Read> Iterator for ItemReader<R> {

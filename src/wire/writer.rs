@@ -1,12 +1,8 @@
 //! Writes Protobuf fields directly. Records are encoded this way, because the generated types would first need a copy
 //! of each string. A property test compares the two encodings.
 
-use std::time::Duration;
-
 use bytes::BufMut as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
-
-use super::time::duration_to_proto;
 
 /// Appends fields to a buffer. Callers must write the fields in the order of their numbers.
 #[derive(Debug)]
@@ -61,18 +57,6 @@ impl Writer<'_> {
                 self.0.splice(start..=start, prefix);
             }
         }
-    }
-
-    pub(super) fn duration(&mut self, tag: u32, duration: Duration) {
-        let duration = duration_to_proto(duration);
-        self.message(tag, |message| {
-            message.seconds_and_nanos(duration.seconds, duration.nanos);
-        });
-    }
-
-    pub(super) fn seconds_and_nanos(&mut self, seconds: i64, nanos: i32) {
-        self.number(1, seconds.cast_unsigned());
-        self.number(2, i64::from(nanos).cast_unsigned());
     }
 
     pub(super) fn enumeration(&mut self, tag: u32, value: i32) {

@@ -8,16 +8,16 @@ use std::time::Duration;
 /// The growth of the batching window per open watch on the node.
 const WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
 const WINDOW_MAX: Duration = Duration::from_millis(20);
-/// The shortest window that is worth a timer.
+/// Shorter windows are skipped, because they aren't worth the cost of a timer.
 pub(super) const WINDOW_MIN: Duration = Duration::from_millis(1);
-/// The minimum number of changes per delivery for a watch to count as busy. Busy watches get a longer window.
+/// The minimum number of changes per delivery for a watch to be considered busy. Busy watches get a longer window.
 const BUSY_CHANGES: u32 = 4;
 /// The maximum average interval between the changes of a busy watch.
 const BUSY_INTERVAL: Duration = Duration::from_millis(2);
 const BUSY_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
 const BUSY_WINDOW_MAX: Duration = Duration::from_millis(50);
 
-/// Returns whether a watch that received `changes` within `elapsed` is busy.
+/// Returns true if a watch that received `changes` within `elapsed` is busy.
 pub(super) fn is_busy(changes: usize, elapsed: Duration) -> bool {
     let changes = u32::try_from(changes).unwrap_or(u32::MAX);
     changes >= BUSY_CHANGES && elapsed <= BUSY_INTERVAL.saturating_mul(changes)

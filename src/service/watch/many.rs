@@ -13,8 +13,8 @@ use tonic::{Status, Streaming};
 
 use super::{
     super::{
-        call::{Freshness, MAX_CALL_TIMEOUT, ResponseStream, header},
-        status::{invalid_read, stream_error},
+        call::{MAX_CALL_TIMEOUT, ResponseStream, encode, stale_header},
+        status::{read_error, stream_error},
     },
     STREAM_BUFFER, Sender, api_error,
     running_watch::RunningWatch,
@@ -50,12 +50,9 @@ pub(in super::super) fn serve_watch_many(
             stop.cancelled().await;
             tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
         };
-        let result = tokio::select! {
+        tokio::select! {
             result = stream.serve(requests) => result,
-            () = timeout => Err(api_error(NodeError::ShuttingDown).into_status()),
-        };
-        if let Err(status) = result {
-            stream.tx.close_with(status);
+            () = timeout => Err(read_error(NodeError::ShuttingDown)),
         }
     })
 }
@@ -80,7 +77,7 @@ impl WatchManyStream {
                     for &watch_id in self.watches.keys() {
                         self.send_canceled(watch_id, Some(api_error(NodeError::ShuttingDown))).await;
                     }
-                    return Err(api_error(NodeError::ShuttingDown).into_status());
+                    return Err(read_error(NodeError::ShuttingDown));
                 }
                 // Joining can't fail, because a panic aborts the process.
                 Some(Ok((watch_id, error))) = self.tasks.join_next() => {
@@ -89,7 +86,7 @@ impl WatchManyStream {
                 }
                 request = requests.message(), if !half_closed => match request.map_err(stream_error)? {
                     None => half_closed = true,
-                    Some(request) => self.handle(request::watch_many(request).map_err(invalid_read)?).await,
+                    Some(request) => self.handle(request::watch_many(request).map_err(read_error)?).await,
                 }
             }
         }
@@ -142,11 +139,10 @@ impl WatchManyStream {
 
     /// Sends the last message of a watch. Its status is OK if there is no error.
     async fn send_canceled(&self, watch_id: i64, error: Option<Box<ApiError>>) {
-        let Some(permit) = self.tx.reserve().await else { return };
-        let node = &self.node;
+        let Ok(permit) = self.tx.reserve().await else { return };
         let mut response = SharedWatchResponse::default();
         response.rest.watch_id = watch_id;
-        response.rest.header = header(node, node.revision(), Freshness::Stale(node.age())).encoded();
+        response.rest.header = encode(&stale_header(&self.node));
         response.rest.kind = v1::watch_response::Kind::Canceled.into();
         response.rest.status = Some(error.map(|error| error.into_proto()).unwrap_or_default());
         permit.send(response);

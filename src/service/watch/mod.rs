@@ -8,14 +8,14 @@ mod batching;
 mod many;
 mod running_watch;
 
-use tokio::time::Instant;
-use tonic::Status;
+use tokio::sync::mpsc;
+use tonic::{Request, Status};
 
 pub(super) use self::many::serve_watch_many;
 use self::running_watch::RunningWatch;
 use super::{
-    call::{ResponseSender, ResponseStream},
-    status::{CallKind, invalid_read, to_api_error},
+    call::{ResponseStream, deadline},
+    status::read_error,
 };
 use crate::{
     node::{Node, NodeError},
@@ -25,15 +25,15 @@ use crate::{
 /// The maximum number of messages that a stream buffers.
 const STREAM_BUFFER: usize = 4;
 
-type Sender = ResponseSender<SharedWatchResponse>;
+type Sender = mpsc::Sender<SharedWatchResponse>;
 
 /// Serves one watch on its own stream. If the watch can't start, the call fails.
 pub(super) async fn serve_watch(
     node: Node,
-    request: v1::WatchRequest,
-    deadline: Instant,
+    request: Request<v1::WatchRequest>,
 ) -> Result<ResponseStream<SharedWatchResponse>, Status> {
-    let request = request::watch(request, &Path::Root).map_err(invalid_read)?;
+    let deadline = deadline(request.metadata());
+    let request = request::watch(request.into_inner(), &Path::Root).map_err(read_error)?;
     let stop = node.stopping();
     let watch = RunningWatch::open(node, 0, request, deadline).await;
     let watch = watch.map_err(|error| error.into_status())?;
@@ -43,10 +43,10 @@ pub(super) async fn serve_watch(
             () = stop.cancelled() => api_error(NodeError::ShuttingDown),
             error = watch.run(&tx) => error,
         };
-        tx.close_with(error.into_status());
+        Err(error.into_status())
     }))
 }
 
 fn api_error(error: NodeError) -> Box<ApiError> {
-    Box::new(to_api_error(error, CallKind::Read))
+    Box::new(error.into())
 }

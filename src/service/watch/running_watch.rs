@@ -9,7 +9,7 @@ use tracing::Instrument as _;
 
 use super::{
     super::{
-        call::{Freshness, header, stall_error},
+        call::{encode, header, reserve},
         paging::{fill, fill_instances},
     },
     Sender, api_error,
@@ -17,13 +17,13 @@ use super::{
 };
 use crate::{
     model::{Position, Revision},
-    node::{Node, NodeError},
+    node::{Freshness, Node, NodeError},
     registry::State,
     watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Watch, WatchChange},
     wire::{
         ApiError,
         instance::{encoded_put, encoded_put_at, encoded_removal},
-        member::encoded_position,
+        member::position_to_proto,
         raw::{SharedWatchResponse, WatchResponse},
         request,
         time::duration_to_proto,
@@ -49,7 +49,7 @@ pub(super) struct RunningWatch {
     /// The header of the last message, reused to avoid allocations.
     header: v1::Header,
     sent_at: Instant,
-    /// The last time at which the watcher had no unread changes.
+    /// The last time the watcher had no unread changes.
     synced_at: Instant,
     /// The age of the node's state at `synced_at`.
     age_at_sync: Option<Duration>,
@@ -67,7 +67,7 @@ impl RunningWatch {
         let watch = node.watch(request.selector, request.start, deadline).await;
         Ok(Self {
             watch: watch.map_err(api_error)?,
-            header: header(&node, Revision(0), Freshness::Stale(None)).to_proto(),
+            header: header(&node, Revision(0), Freshness::Stale(None)),
             node,
             watch_id,
             progress_interval: request.progress_interval,
@@ -126,7 +126,7 @@ impl RunningWatch {
         let busy = is_busy(changes.len(), self.sent_at.elapsed());
         let mut next = 0;
         while next < changes.len() {
-            let permit = reserve(tx).await?;
+            let permit = reserve(tx, "watch").await?;
             let response = encode_changes(&changes, &mut next, self.node.position(revision));
             self.send(permit, revision, response);
         }
@@ -142,9 +142,9 @@ impl RunningWatch {
         let position = self.node.position(state.revision());
         let mut after = None;
         loop {
-            let permit = reserve(tx).await?;
+            let permit = reserve(tx, "watch").await?;
             let page = fill_instances(state, self.watch.selector(), after, CHANGES_MAX, CHANGES_MAX_BYTES).await;
-            let page = page.map_err(|_| api_error(NodeError::ShuttingDown))?;
+            let page = page.map_err(api_error)?;
             let changes = page.elements.iter().map(|instance| encoded_put(instance)).collect();
             let mut response = new_response(Kind::Snapshot, changes, position, page.more);
             response.rest.reset = reset.take().map(reset_to_proto);
@@ -157,7 +157,7 @@ impl RunningWatch {
     }
 
     async fn send_progress(&mut self, tx: &Sender) -> Result<()> {
-        let permit = reserve(tx).await?;
+        let permit = reserve(tx, "watch").await?;
         let position = self.node.position(self.watch.position());
         let response = new_response(Kind::Progress, Vec::new(), position, false);
         self.send(permit, position.revision, response);
@@ -179,19 +179,11 @@ impl RunningWatch {
         if let Some(leader) = self.node.leader() {
             self.header.leader.push_str(leader.name.as_str());
         }
-        response.rest.header = self.header.encode_to_vec().into();
+        response.rest.header = encode(&self.header);
         response.rest.watch_id = self.watch_id;
         permit.send(response);
         self.sent_at = now;
     }
-}
-
-/// Waits until the stream's buffer has space.
-async fn reserve(tx: &Sender) -> Result<Permit<'_, SharedWatchResponse>> {
-    // A disconnected client never receives the error, so only the timeout needs a message.
-    tx.reserve_with_timeout()
-        .await
-        .map_err(|_| Box::new(stall_error("watch")))
 }
 
 /// Returns a response without a watch id and a header. The position is omitted if `more` responses follow.
@@ -199,7 +191,11 @@ fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool)
     let rest = WatchResponse {
         kind: kind.into(),
         changes,
-        position: if more { Bytes::new() } else { encoded_position(position) },
+        position: if more {
+            Bytes::new()
+        } else {
+            encode(&position_to_proto(position))
+        },
         more,
         ..WatchResponse::default()
     };

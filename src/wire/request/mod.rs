@@ -1,7 +1,7 @@
 //! Validates client requests. Each function converts a request to validated values, or returns all violations.
 //!
-//! These functions enforce all of [`crate::model::limits`] that a single request can exceed, and no later code checks
-//! them again. The registry validates anything that depends on the state, such as whether a lease exists.
+//! These functions enforce all per-request [limits](crate::model::limits), and no later code checks them again. The
+//! registry validates anything that depends on the state, such as whether a lease exists.
 
 mod leases;
 mod reads;
@@ -10,10 +10,7 @@ mod writes;
 
 pub use leases::*;
 pub use reads::*;
-pub use watches::{
-    MAX_AGE_DEFAULT, MAX_AGE_MIN, PROGRESS_DEFAULT, PROGRESS_MAX, PROGRESS_MIN, Watch, WatchMany, WatchStart, watch,
-    watch_many,
-};
+pub use watches::*;
 pub use writes::*;
 
 #[cfg(test)]

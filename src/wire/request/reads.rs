@@ -19,9 +19,10 @@ use crate::{
 };
 
 /// The consistency of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
     /// The response reflects every write that was acknowledged before the read arrived.
+    #[default]
     Linearizable,
     /// The response reflects the node's local state.
     Stale {
@@ -31,22 +32,12 @@ pub enum Consistency {
 }
 
 /// The options of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     /// The consistency of the read.
     pub consistency: Consistency,
     /// The revision that the node must have applied before it responds.
     pub min_revision: Option<Revision>,
-}
-
-impl Default for ReadOptions {
-    /// Returns the options of a linearizable read.
-    fn default() -> Self {
-        Self {
-            consistency: Consistency::Linearizable,
-            min_revision: None,
-        }
-    }
 }
 
 /// A request for one page of a list whose elements are sorted by `C`.
@@ -128,30 +119,19 @@ pub fn get_settings(request: v1::GetSettingsRequest) -> Result<ReadOptions> {
 impl Validator {
     pub(super) fn read_options(&mut self, read: Option<v1::ReadOptions>) -> Option<ReadOptions> {
         use v1::read_options::Consistency as Proto;
-        let Some(read) = read else {
-            return Some(ReadOptions::default());
-        };
-        let root = Path::Root;
-        let path = root.field("read");
+        let read = read.unwrap_or_default();
+        let path = Path::Root.field("read");
         let max_age = self.duration(&path.field("max_age"), read.max_age);
-        let consistency = match Proto::try_from(read.consistency) {
-            Ok(Proto::Stale) => Some(Consistency::Stale {
-                max_age: max_age.flatten(),
-            }),
-            Ok(Proto::Unspecified | Proto::Linearizable) if read.max_age.is_none() => Some(Consistency::Linearizable),
-            Ok(Proto::Unspecified | Proto::Linearizable) => {
-                self.reject(&path.field("max_age"), "is only allowed for STALE reads")
-            }
-            Err(_) => self.reject(
-                &path.field("consistency"),
-                format_args!("has unknown value {}", read.consistency),
-            ),
-        };
-        let min_revision = self.number(&path.field("min_revision"), read.min_revision);
-        max_age?;
+        let consistency = self.enumeration(&path.field("consistency"), read.consistency);
+        let consistency = consistency.and_then(|consistency| match consistency {
+            Proto::Stale => Some(Consistency::Stale { max_age: max_age? }),
+            _ if read.max_age.is_some() => self.reject(&path.field("max_age"), "is only allowed for STALE reads"),
+            Proto::Unspecified | Proto::Linearizable => Some(Consistency::Linearizable),
+        });
+        let min_revision = self.number(&path.field("min_revision"), read.min_revision)?;
         Some(ReadOptions {
             consistency: consistency?,
-            min_revision: min_revision.map(|revision| (revision > 0).then_some(Revision(revision)))?,
+            min_revision: (min_revision > 0).then_some(Revision(min_revision)),
         })
     }
 

@@ -23,7 +23,7 @@ pub const MAX_AGE_DEFAULT: Duration = Duration::from_secs(10);
 /// watches on healthy nodes.
 pub const MAX_AGE_MIN: Duration = Duration::from_secs(1);
 
-/// The start of a watch.
+/// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchStart {
     /// A snapshot of the selected instances, followed by their changes.
@@ -80,20 +80,13 @@ pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldError
             watch_id: cancel.watch_id,
         }),
         Some(Request::Create(create)) => {
-            let path = root.field("create");
-            let path = path.field("watch");
+            let (watch_id, path) = (create.watch_id, root.field("create"));
             let watch = match create.watch {
-                _ if create.watch_id <= 0 => {
-                    let path = root.field("create");
-                    Err(FieldErrors::one(&path.field("watch_id"), "must be positive"))
-                }
-                None => Err(FieldErrors::one(&path, "must be set")),
-                Some(request) => watch(request, &path),
+                _ if watch_id <= 0 => Err(FieldErrors::one(&path.field("watch_id"), "must be positive")),
+                None => Err(FieldErrors::one(&path.field("watch"), "must be set")),
+                Some(request) => watch(request, &path.field("watch")),
             };
-            Ok(WatchMany::Create {
-                watch_id: create.watch_id,
-                watch,
-            })
+            Ok(WatchMany::Create { watch_id, watch })
         }
     }
 }

@@ -319,8 +319,9 @@ impl Validator {
     }
 
     fn expected_mod_revision(&mut self, revision: Option<i64>) -> Option<Option<Revision>> {
-        let revision = self.optional_number(&Path::Root.field("expected_mod_revision"), revision)?;
-        Some(revision.map(Revision))
+        let Some(revision) = revision else { return Some(None) };
+        let revision = self.number(&Path::Root.field("expected_mod_revision"), revision)?;
+        Some(Some(Revision(revision)))
     }
 
     fn metadata_keys(&mut self, path: &Path<'_>, keys: Vec<String>) -> Option<BTreeSet<String>> {
