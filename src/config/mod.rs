@@ -16,7 +16,7 @@ use crate::{
 
 const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
 const PEER_ADDR_DEFAULT: &str = "127.0.0.1:7500";
-/// The minimum of `--snapshot-after-bytes` and `--log-kept-records`. Lower values would only keep the disk busy.
+/// The minimum of `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would only keep the disk busy.
 const LOG_SETTING_MIN: u64 = 100;
 
 /// The settings as given by the user. Each of them may be missing.
@@ -60,8 +60,8 @@ pub struct Settings {
     #[arg(long, env = "ROSTER_SNAPSHOT_AFTER_BYTES", value_name = "BYTES")]
     pub snapshot_after_bytes: Option<u64>,
     /// Number of log entries to retain after a snapshot, so that slow followers can catch up [default: 100000]
-    #[arg(long, env = "ROSTER_LOG_KEPT_RECORDS", value_name = "NUMBER")]
-    pub log_kept_records: Option<u64>,
+    #[arg(long, env = "ROSTER_LOG_KEPT_ENTRIES", value_name = "NUMBER")]
+    pub log_kept_entries: Option<u64>,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
@@ -121,8 +121,8 @@ pub struct Config {
     pub timings: Timings,
     /// The log size that triggers a snapshot, unless the last snapshot is larger.
     pub snapshot_after_bytes: u64,
-    /// The number of log records that are kept behind a snapshot.
-    pub log_kept_records: u64,
+    /// The number of log entries to retain after a snapshot.
+    pub log_kept_entries: u64,
 }
 
 impl Settings {
@@ -152,7 +152,7 @@ impl Settings {
             election_min: self.election_min.or(fallback.election_min),
             election_max: self.election_max.or(fallback.election_max),
             snapshot_after_bytes: self.snapshot_after_bytes.or(fallback.snapshot_after_bytes),
-            log_kept_records: self.log_kept_records.or(fallback.log_kept_records),
+            log_kept_entries: self.log_kept_entries.or(fallback.log_kept_entries),
             log: self.log.or(fallback.log),
             log_json: self.log_json.or(fallback.log_json),
         }
@@ -197,7 +197,7 @@ impl Settings {
             insecure,
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
-            log_kept_records: limit("log-kept-records", self.log_kept_records, KEPT_BEHIND_SNAPSHOT)?,
+            log_kept_entries: limit("log-kept-entries", self.log_kept_entries, KEPT_BEHIND_SNAPSHOT)?,
         })
     }
 
@@ -401,10 +401,10 @@ mod tests {
             ),
             (
                 Settings {
-                    log_kept_records: Some(0),
+                    log_kept_entries: Some(0),
                     ..settings("n1", "n1=127.0.0.1:7500")
                 },
-                "--log-kept-records: must be",
+                "--log-kept-entries: must be",
             ),
             (
                 Settings {

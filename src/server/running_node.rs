@@ -192,7 +192,7 @@ async fn start_node(
     let (log, snapshots) = (storage.log.clone(), storage.snapshots.clone());
     let options = RaftOptions {
         timings: config.timings,
-        kept_behind_snapshot: config.log_kept_records,
+        kept_behind_snapshot: config.log_kept_entries,
         snapshot_after_bytes: config.snapshot_after_bytes,
         fatal: storage.fatal.clone(),
         ..RaftOptions::new(identity.clone(), raft_runtime.clone())

@@ -13,7 +13,7 @@ use super::{
 };
 
 /// Options that make nodes take frequent snapshots, but keep more of the log than they write in a round.
-pub(crate) const FLAGS: &[&str] = &["--snapshot-after-bytes", "1000000", "--log-kept-records", "90000"];
+pub(crate) const FLAGS: &[&str] = &["--snapshot-after-bytes", "1000000", "--log-kept-entries", "90000"];
 /// The maximum number of simultaneous faults.
 const AT_ONCE_MAX: usize = 3;
 /// The number of faults in a burst. It is three on average, so one fault in four is long.

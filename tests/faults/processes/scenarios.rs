@@ -441,7 +441,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     }),
     Scenario::custom("snapshots", "make followers need snapshots while leaders change and receivers are killed", (&[("kill", 6)], 60), |test| {
         Box::pin(custom_scenarios::snapshots(test))
-    }).with(&["--snapshot-after-bytes", "20000", "--log-kept-records", "1500"]).with_snapshot_installs(),
+    }).with(&["--snapshot-after-bytes", "20000", "--log-kept-entries", "1500"]).with_snapshot_installs(),
     Scenario::custom("slow-watchers", "open watches that are never read: the nodes' memory must stay limited", (&[("slow_watchers", 1)], 30), |test| {
         Box::pin(custom_scenarios::slow_watchers(test))
     }),

@@ -51,7 +51,7 @@ const WATCHERS: usize = 100;
 const CALL_INTERVAL: Duration = Duration::from_millis(80);
 /// The number of log records that nodes keep after a snapshot. It is lower than the default, so that the log doesn't
 /// reach back to the records that the killed follower has missed.
-const KEPT_RECORDS: &str = "--log-kept-records=5000";
+const KEPT_ENTRIES: &str = "--log-kept-entries=5000";
 /// The time until the follower is killed.
 const KILL_AFTER: Duration = Duration::from_secs(20);
 /// The time after which all instances that `roster bench register` has left have expired.
@@ -131,7 +131,7 @@ impl ScaleArgs {
     async fn measure(&self, per_lease: usize) -> Result<Value, Problem> {
         clear(&self.dir)?;
         let (kind, folder) = (cluster::Kind::Roster, self.dir.clone());
-        let mut cluster = Cluster::start_with(kind, &self.roster, folder, &[KEPT_RECORDS]).await?;
+        let mut cluster = Cluster::start_with(kind, &self.roster, folder, &[KEPT_ENTRIES]).await?;
         let client =
             || -> Result<Client, Problem> { Ok(Client::new(cluster.endpoints().parse()?, Options::default())) };
         let load = Arc::new(Load {
