@@ -17,7 +17,7 @@ use crate::{
     measure::{
         Fact, GapTracker, LiveCounters, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
     },
-    options::{CommonArgs, TTL_MAX, parse_delay, parse_in_range, parse_tasks, usage_error},
+    options::{CommonArgs, NodeSelection, TTL_MAX, WAIT_MAX, parse_delay, parse_in_range, parse_tasks, usage_error},
     run::{Bench, TaskResults},
     target::transport_endpoint,
 };
@@ -33,6 +33,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// --kill-command is run by sh, with the leader's name in ROSTER_LEADER and its address in ROSTER_LEADER_ENDPOINT. With
 /// more than one round, the command must also restart the node. Without --kill-command, the leader's process is killed
 /// with SIGKILL and not restarted. That mode requires --server-pids, in the same order as --endpoints.
+///
+/// Clients share one connection to each node, so --to and --connections don't apply. They fail over if a call takes
+/// longer than --timeout [default: 1s].
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -65,6 +68,10 @@ enum TaskResult {
     Renewals(Box<Tally>),
 }
 
+fn call_timeout(requested: Option<Duration>) -> Duration {
+    requested.unwrap_or(CALL_TIMEOUT).min(WAIT_MAX)
+}
+
 impl FailoverBench {
     pub(super) async fn run(self, session: Session<'_, impl Backend>) -> Result<(), Failure> {
         self.validate(session.backend.endpoints().len())?;
@@ -75,6 +82,12 @@ impl FailoverBench {
     }
 
     fn validate(&self, endpoints: usize) -> Result<(), Failure> {
+        if self.common.to != NodeSelection::All {
+            return usage_error("--to", "not supported: clients must be able to fail over to any node");
+        }
+        if self.common.connections.is_some() {
+            return usage_error("--connections", "not supported: clients share one connection per node");
+        }
         let pid_count = self.common.server_pids.len();
         if self.kill_command.is_some() {
             return Ok(());
@@ -105,11 +118,12 @@ impl FailoverBench {
     async fn measure(&self, bench: &mut Bench<'_, impl Backend>) -> Result<Report, Failure> {
         let leases = bench.grant(2 * self.clients, self.max_duration()).await?;
         let backend = bench.backend();
+        let timeout = call_timeout(bench.session.timeout);
         let mut connections = Vec::new();
         for endpoint in backend.endpoints() {
             let transport =
                 transport_endpoint(endpoint).map_err(|error| Failure::Usage(format!("--endpoints: {error}")))?;
-            connections.push(backend.connection(transport.connect_lazy(), CALL_TIMEOUT).await?);
+            connections.push(backend.connection(transport.connect_lazy(), timeout).await?);
         }
         let connections: Arc<[_]> = connections.into();
         let (write_gaps, renewal_gaps) = (Arc::new(GapTracker::new()), Arc::new(GapTracker::new()));
@@ -244,6 +258,27 @@ mod tests {
                 ..CommonArgs::default()
             },
         }
+    }
+
+    #[test]
+    fn node_selection_and_connection_count_are_rejected() {
+        for (to, connections, option) in [
+            (NodeSelection::Leader, None, "--to"),
+            (NodeSelection::Follower, None, "--to"),
+            (NodeSelection::All, Some(3), "--connections"),
+        ] {
+            let mut args = args_with(1, Some("true"), &[]);
+            (args.common.to, args.common.connections) = (to, connections);
+            assert!(matches!(args.validate(3), Err(Failure::Usage(message)) if message.starts_with(option)));
+        }
+    }
+
+    #[test]
+    fn timeout_option_overrides_the_default() {
+        let requested = Duration::from_millis(200);
+        assert_eq!(call_timeout(None), CALL_TIMEOUT);
+        assert_eq!(call_timeout(Some(requested)), requested);
+        assert_eq!(call_timeout(Some(Duration::MAX)), WAIT_MAX);
     }
 
     #[test]
