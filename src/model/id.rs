@@ -68,7 +68,7 @@ impl LeaseId {
     /// The smallest id that a caller may choose. The state machine assigns the ids below it.
     pub const FIRST_CALLER_CHOSEN: Self = Self(1 << 62);
 
-    /// Returns whether the id is in the range for caller-chosen ids, which extends to `i64::MAX`.
+    /// Returns true if the id is in the range for caller-chosen ids, which extends to `i64::MAX`.
     #[must_use]
     pub fn is_caller_chosen(self) -> bool {
         self >= Self::FIRST_CALLER_CHOSEN && i64::try_from(self.0).is_ok()
@@ -91,11 +91,7 @@ impl ClusterId {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let well_formed = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-        if well_formed {
-            u64::from_str_radix(text, 16).ok().and_then(Self::new)
-        } else {
-            None
-        }
+        Self::new(u64::from_str_radix(text, 16).ok().filter(|_| well_formed)?)
     }
 
     /// Returns the id as a number.

@@ -21,8 +21,6 @@ pub enum Status {
 }
 
 impl Status {
-    const ALL: [Self; 4] = [Self::Starting, Self::Up, Self::Draining, Self::Down];
-
     /// Returns the name that the API, selectors and the command line use.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -37,9 +35,8 @@ impl Status {
     /// Returns the status with this name, ignoring case.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|status| status.name().eq_ignore_ascii_case(name))
+        let all = [Self::Starting, Self::Up, Self::Draining, Self::Down];
+        all.into_iter().find(|status| status.name().eq_ignore_ascii_case(name))
     }
 }
 
@@ -124,8 +121,6 @@ impl InstanceSpec {
             incarnation,
         } = self;
         let KeyParts { namespace, service, id } = &**key;
-        let key = [namespace.as_str(), service.as_str(), id.as_str()];
-        let strings = [address, region, zone, version];
         let ports = ports.iter().map(|port| {
             let Port {
                 name,
@@ -133,20 +128,14 @@ impl InstanceSpec {
                 protocol,
                 address,
             } = port;
-            let strings_len: usize = [name, protocol, address]
-                .into_iter()
-                .map(|text| string_field_len(text))
-                .sum();
-            delimited_field_len(strings_len + 1 + varint_len(u64::from(*number)))
+            delimited_field_len(string_fields_len([name, protocol, address]) + 1 + varint_len(u64::from(*number)))
         });
-        let metadata = metadata
-            .iter()
-            .map(|(key, value)| delimited_field_len(string_field_len(key) + string_field_len(value)));
-        delimited_field_len(key.into_iter().map(string_field_len).sum())
-            + strings.into_iter().map(|text| string_field_len(text)).sum::<usize>()
+        let entry_len = |(key, value): &(Text, Text)| delimited_field_len(string_fields_len([key, value]));
+        delimited_field_len(string_fields_len([namespace.as_str(), service.as_str(), id.as_str()]))
+            + string_fields_len([address, region, zone, version])
             + ports.sum::<usize>()
             + tags.iter().map(|tag| delimited_field_len(tag.len())).sum::<usize>()
-            + metadata.sum::<usize>()
+            + metadata.iter().map(entry_len).sum::<usize>()
             + (1 + varint_len(u64::from(*weight)))
             + 2
             + if incarnation.0 == 0 {
@@ -158,7 +147,7 @@ impl InstanceSpec {
 }
 
 impl Instance {
-    /// Returns whether the instance is up and has a weight above 0, so that a load balancer should use it.
+    /// Returns true if the instance is up and has a weight above 0, so that a load balancer should use it.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.spec.status == Status::Up && self.spec.weight > 0
@@ -199,13 +188,10 @@ impl PartialEq for Instance {
 
 impl Eq for Instance {}
 
-/// Returns the size of a string field, which is left out if it is empty.
-fn string_field_len(text: &str) -> usize {
-    if text.is_empty() {
-        0
-    } else {
-        delimited_field_len(text.len())
-    }
+/// Returns the total size of string fields. Protobuf omits empty strings.
+fn string_fields_len<const N: usize>(fields: [&str; N]) -> usize {
+    let present = fields.into_iter().filter(|text| !text.is_empty());
+    present.map(|text| delimited_field_len(text.len())).sum()
 }
 
 fn delimited_field_len(bytes: usize) -> usize {

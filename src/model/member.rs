@@ -1,37 +1,6 @@
 //! Cluster members and watch positions.
 
-use std::{fmt, sync::Arc};
-
-use super::{ClusterId, NameError, NodeId, Revision, ServiceName};
-
-/// The name of a node, such as `n1`. It follows the rules for service names.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct NodeName(Arc<str>);
-
-impl NodeName {
-    /// Parses a name.
-    pub fn parse(text: &str) -> Result<Self, NameError> {
-        ServiceName::parse(text).map(|_| Self(text.into()))
-    }
-
-    /// Returns the name as text.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for NodeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for NodeName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
+use super::{ClusterId, NodeId, NodeName, Revision};
 
 /// A node in the cluster's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]

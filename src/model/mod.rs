@@ -16,8 +16,8 @@ pub use id::{ClusterId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Revis
 pub use instance::{Instance, InstanceSpec, Port, Status};
 pub use key::{InstanceKey, KeyParts, ServiceKey};
 pub use lease::{Hold, LeaseInfo, LeaseTime, Ttl, TtlError};
-pub use member::{Member, NodeName, Position};
-pub use name::{InstanceId, NameError, Namespace, ServiceName};
+pub use member::{Member, Position};
+pub use name::{InstanceId, NameError, Namespace, NodeName, ServiceName};
 pub use roster_api::limits;
 pub use selector::{Match, MatchField, MatchOp, Scope, Selector};
 pub use text::{Metadata, Tags, Text};

@@ -1,4 +1,4 @@
-//! Names of namespaces, services and instances.
+//! Names of namespaces, services, instances and nodes.
 //!
 //! A name has 1 to 253 ASCII characters: letters, digits, `-`, `.` and `_`. It starts and ends with a letter or digit,
 //! and is case-sensitive. An instance id may also contain `:`, so `10.0.0.7:8080` and most IPv6 addresses without
@@ -39,17 +39,13 @@ fn validate(text: &str, allow_colon: bool) -> Result<(), NameError> {
     }
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | '_') || (allow_colon && c == ':');
     if let Some(c) = text.chars().find(|&c| !allowed(c)) {
-        return Err(NameError::InvalidCharacter(
-            c,
-            if allow_colon { " (and ':' in an id)" } else { "" },
-        ));
+        let hint = if allow_colon { " (and ':' in an id)" } else { "" };
+        return Err(NameError::InvalidCharacter(c, hint));
     }
-    let is_alphanumeric = |b: Option<u8>| b.is_some_and(|b| b.is_ascii_alphanumeric());
-    if is_alphanumeric(text.bytes().next()) && is_alphanumeric(text.bytes().last()) {
-        Ok(())
-    } else {
-        Err(NameError::InvalidStartOrEnd)
+    if !text.starts_with(char::is_alphanumeric) || !text.ends_with(char::is_alphanumeric) {
+        return Err(NameError::InvalidStartOrEnd);
     }
+    Ok(())
 }
 
 macro_rules! name {
@@ -57,6 +53,16 @@ macro_rules! name {
         $(#[$doc])*
         #[derive(Clone, PartialEq, Eq, Hash)]
         pub struct $name($inner);
+
+        impl Ord for $name {
+            fn cmp(&self, other: &Self) -> Ordering {
+                // Fast path for interned names. `Arc` has one for `Eq`, but not for `Ord`.
+                if std::ptr::eq(self.as_str(), other.as_str()) {
+                    return Ordering::Equal;
+                }
+                self.as_str().cmp(other.as_str())
+            }
+        }
 
         impl PartialOrd for $name {
             fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
@@ -111,28 +117,9 @@ name! {
     /// The name of an instance within its service.
     InstanceId(Text), allow_colon: true
 }
-
-// Names are interned, so most comparisons can stop at pointer equality. `Arc` already has this fast path for `Eq`.
-macro_rules! impl_ord_with_ptr_eq {
-    ($name:ident) => {
-        impl Ord for $name {
-            fn cmp(&self, other: &Self) -> Ordering {
-                if Arc::ptr_eq(&self.0, &other.0) {
-                    return Ordering::Equal;
-                }
-                self.0.cmp(&other.0)
-            }
-        }
-    };
-}
-
-impl_ord_with_ptr_eq!(Namespace);
-impl_ord_with_ptr_eq!(ServiceName);
-
-impl Ord for InstanceId {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.0.as_str().cmp(other.0.as_str())
-    }
+name! {
+    /// The name of a node, such as `n1`.
+    NodeName(Arc<str>), allow_colon: false
 }
 
 impl Default for Namespace {

@@ -68,7 +68,7 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// Returns whether the key is within the selector's namespace and scope. Unlike [`Self::selects`], this doesn't
+    /// Returns true if the key is within the selector's namespace and scope. Unlike [`Self::selects`], this doesn't
     /// need the record.
     #[must_use]
     pub fn covers(&self, key: &InstanceKey) -> bool {
@@ -82,7 +82,7 @@ impl Selector {
             }
     }
 
-    /// Returns whether the instance meets all conditions.
+    /// Returns true if the instance meets all conditions.
     #[must_use]
     pub fn selects(&self, instance: &Instance) -> bool {
         self.covers(instance.key())
