@@ -1,12 +1,12 @@
 //! Applies log entries: first lease time and renewals, then lease expiry, then the commands.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::{
     Applied, Change, Command, CommandReply, Entry, Outcome, Rejection, RemoveReason, Request, State,
     expiry_heap::ExpiryHeap, requests::RequestIndex,
 };
-use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision};
+use crate::model::{Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Revision, Ttl};
 
 /// The maximum number of instances that lease expiry removes per log entry. A lease without instances counts as one. At
 /// least one lease expires, however many instances it has.
@@ -33,12 +33,10 @@ impl Registry {
     /// Creates a registry that continues from a restored state.
     #[must_use]
     pub fn from_state(state: State) -> Self {
-        let expiry_heap = ExpiryHeap::from_leases(&state.leases);
-        let request_index = RequestIndex::from_requests(&state.requests);
         Self {
+            expiry_heap: ExpiryHeap::from_leases(&state.leases),
+            request_index: RequestIndex::from_requests(&state.requests),
             state,
-            expiry_heap,
-            request_index,
         }
     }
 
@@ -83,9 +81,8 @@ impl Registry {
 
     /// Returns the earliest deadline of all leases.
     pub fn next_deadline(&mut self) -> Option<LeaseTime> {
-        self.expiry_heap
-            .earliest(&self.state.leases)
-            .map(|(deadline, _)| deadline)
+        let (deadline, _) = self.expiry_heap.earliest(&self.state.leases)?;
+        Some(deadline)
     }
 }
 
@@ -98,8 +95,8 @@ pub(super) struct Applier<'a> {
     pub(super) expiry_heap: &'a mut ExpiryHeap,
     pub(super) request_index: &'a mut RequestIndex,
     /// The leader's wall clock, in Unix milliseconds. For information only.
-    pub(super) wall_ms: u64,
-    pub(super) changes: Vec<Change>,
+    wall_ms: u64,
+    changes: Vec<Change>,
 }
 
 impl Applier<'_> {
@@ -142,30 +139,44 @@ impl Applier<'_> {
         self.state.revision.next()
     }
 
-    /// Upserts a record and removes its key's fence. The record's incarnation now serves to reject older ones.
-    pub(super) fn put(&mut self, instance: Instance) -> Arc<Instance> {
-        let instance = Arc::new(instance);
+    /// Writes a record at `revision`, replacing `before`. Drops the key's fence, because the record's own incarnation
+    /// now rejects older ones.
+    pub(super) fn put(
+        &mut self,
+        revision: Revision,
+        spec: InstanceSpec,
+        lease: Option<(LeaseId, Ttl)>,
+        before: Option<&Arc<Instance>>,
+    ) -> Arc<Instance> {
+        let instance = Arc::new(Instance {
+            spec,
+            lease,
+            create_revision: before.map_or(revision, |before| before.create_revision),
+            mod_revision: revision,
+            registered_at_ms: before.map_or(self.wall_ms, |before| before.registered_at_ms),
+            updated_at_ms: self.wall_ms,
+            encoded: OnceLock::new(),
+        });
         self.state.fences.remove(instance.key());
-        let before = self.state.put(&instance);
         self.changes.push(Change {
-            revision: instance.mod_revision,
-            before,
+            revision,
+            before: self.state.put(&instance),
             after: Some(Arc::clone(&instance)),
             reason: None,
         });
         instance
     }
 
-    /// Removes a record, which must have been detached from its lease, and leaves a fence.
+    /// Removes a record at the current revision and leaves a fence. The record must already be detached from its lease.
     ///
-    /// After a deregistration, the fence rejects incarnations up to the record's or `deregistered_incarnation`,
-    /// whichever is greater. After a lease expires or is revoked, the fence rejects only incarnations below the
-    /// record's, because the owner may still be running and register again.
-    pub(super) fn remove(&mut self, revision: Revision, key: &InstanceKey, removal: Removal) {
+    /// A deregistration passes its incarnation (0 if unset) as `deregistered`. The fence then rejects incarnations up
+    /// to that one or the record's, whichever is greater. After a lease expires or is revoked, the fence rejects only
+    /// incarnations below the record's, because the owner may still be running and register again.
+    pub(super) fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
         let Some(before) = self.state.remove(key) else {
             return;
         };
-        let fence = match removal.deregistered_incarnation {
+        let fence = match deregistered {
             Some(incarnation) => Some(incarnation.max(before.spec.incarnation)).filter(|fence| fence.0 > 0),
             None => before.spec.incarnation.0.checked_sub(1).map(Incarnation),
         };
@@ -174,10 +185,10 @@ impl Applier<'_> {
             self.state.fences.raise(key, incarnation, clock, limit);
         }
         self.changes.push(Change {
-            revision,
+            revision: self.state.revision,
             before: Some(before),
             after: None,
-            reason: Some(removal.reason),
+            reason: Some(reason),
         });
     }
 
@@ -185,25 +196,12 @@ impl Applier<'_> {
     /// if the lease doesn't exist.
     pub(super) fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
         let keys = self.state.leases.remove(id)?;
-        let revision = self.next_revision();
-        self.state.revision = revision;
-        let removal = Removal {
-            reason,
-            deregistered_incarnation: None,
-        };
+        self.state.revision = self.next_revision();
         for key in keys.to_vec() {
-            self.remove(self.state.revision, &key, removal);
+            self.remove(&key, reason, None);
         }
         Some(keys.len())
     }
-}
-
-/// The reason for a removal, and the incarnation to fence.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Removal {
-    pub(super) reason: RemoveReason,
-    /// The Deregister's incarnation (0 if unset), or `None` if the lease expired or was revoked.
-    pub(super) deregistered_incarnation: Option<Incarnation>,
 }
 
 impl State {
@@ -219,16 +217,13 @@ impl State {
             Some(record) => Some(record.spec.incarnation).filter(|current| incarnation < *current),
             None => self.fences.get(key, self.clock).filter(|fence| incarnation <= *fence),
         };
-        fence.map_or(Ok(()), |current| {
-            Err(Rejection::Fenced {
-                key: key.clone(),
-                current,
-            })
-        })
+        let Some(current) = fence else { return Ok(()) };
+        let key = key.clone();
+        Err(Rejection::Fenced { key, current })
     }
 }
 
-/// Rejects a command if the record's `mod_revision` differs from `expected`. A missing record counts as 0.
+/// Rejects a command if the record's `mod_revision` differs from `expected`. A missing record has revision 0.
 pub(super) fn check_revision(
     record: Option<&Instance>,
     key: &InstanceKey,

@@ -75,7 +75,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// Returns whether the command may add data to the registry.
+    /// Returns true if the command may add data to the registry.
     #[must_use]
     pub fn adds_data(&self) -> bool {
         match self {

@@ -2,7 +2,7 @@
 
 use super::{
     Deregister, Outcome, Rejection, RemoveReason,
-    apply::{Applier, Removal, check_revision},
+    apply::{Applier, check_revision},
 };
 
 impl Applier<'_> {
@@ -21,16 +21,11 @@ impl Applier<'_> {
             return Ok(Outcome::Deregistered { existed: false });
         }
         check_revision(Some(&record), key, command.expected_mod_revision)?;
-        let revision = self.next_revision();
-        self.state.revision = revision;
+        self.state.revision = self.next_revision();
         if let Some(lease_id) = record.lease_id() {
             self.state.leases.detach(lease_id, key);
         }
-        let removal = Removal {
-            reason: RemoveReason::Deregistered,
-            deregistered_incarnation: Some(command.incarnation),
-        };
-        self.remove(revision, key, removal);
+        self.remove(key, RemoveReason::Deregistered, Some(command.incarnation));
         Ok(Outcome::Deregistered { existed: true })
     }
 

@@ -1,4 +1,4 @@
-//! A heap of deadlines, which finds the lease that expires next.
+//! A deadline heap for finding the next lease to expire.
 //!
 //! Every lease has an entry at its deadline or earlier. A renewal only moves the deadline later, so it doesn't touch
 //! the heap. An entry is corrected when it reaches the top: it moves to the current deadline if the lease was renewed,

@@ -45,15 +45,12 @@ impl Fences {
     /// Fences all incarnations up to `incarnation`, for [`FENCE_TTL`] from `clock`. Never lowers an existing fence.
     /// Beyond `limit`, the oldest fences are dropped.
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
-        let incarnation = self
-            .get(key, clock)
-            .map_or(incarnation, |existing| existing.max(incarnation));
+        let incarnation = incarnation.max(self.get(key, clock).unwrap_or_default());
         let until = clock.after(FENCE_TTL);
         self.insert(key.clone(), Fence { incarnation, until });
-        while u64::try_from(self.len()).is_ok_and(|len| len > limit) {
-            let Some((_, oldest)) = self.by_expiry.get_min().cloned() else {
-                return;
-            };
+        while self.len() as u64 > limit
+            && let Some((_, oldest)) = self.by_expiry.get_min().cloned()
+        {
             self.remove(&oldest);
         }
     }
@@ -75,10 +72,7 @@ impl Fences {
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
         for _ in 0..MAX_DROPS_PER_ENTRY {
             match self.by_expiry.get_min() {
-                Some((until, key)) if *until < clock => {
-                    let key = key.clone();
-                    self.remove(&key);
-                }
+                Some((until, key)) if *until < clock => self.remove(&key.clone()),
                 Some(_) | None => return,
             }
         }

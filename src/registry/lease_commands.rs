@@ -2,37 +2,36 @@
 
 use std::sync::Arc;
 
-use super::{FieldProblem, Outcome, Rejection, RemoveReason, apply::Applier, leases::LeaseKeys, register::exceeds};
+use super::{FieldProblem, Outcome, Rejection, RemoveReason, apply::Applier, leases::LeaseKeys};
 use crate::model::{LeaseId, LeaseInfo, Ttl};
 
 impl Applier<'_> {
     /// Creates a shared lease, or renews the existing one with this id if it has the same TTL.
     pub(super) fn grant_lease(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {
-        if let Some(lease_id) = lease_id {
-            if !lease_id.is_caller_chosen() {
-                return Err(Rejection::InvalidField {
-                    path: "lease_id".into(),
-                    problem: FieldProblem::LeaseIdReserved,
-                });
-            }
-            if let Some(lease) = self.state.leases.get(lease_id) {
-                if lease.ttl != ttl {
-                    let ttl = lease.ttl;
-                    return Err(Rejection::LeaseExists { lease_id, ttl });
-                }
-                let instances = lease.instances;
-                self.renew_with_ttl(lease_id, ttl);
-                return Ok(shared_lease_info(lease_id, ttl, instances));
-            }
+        if lease_id.is_some_and(|id| !id.is_caller_chosen()) {
+            return Err(Rejection::invalid("lease_id", FieldProblem::LeaseIdReserved));
         }
-        let limit = self.state.settings.max_leases;
-        if exceeds(self.state.lease_count() + 1, limit) {
-            return Err(Rejection::TooManyLeases { limit });
-        }
-        self.state.revision = self.next_revision();
-        let lease_id = lease_id.unwrap_or_else(|| self.state.leases.allocate_id());
-        self.insert_lease(lease_id, LeaseKeys::Shared(Arc::default()), ttl);
-        Ok(shared_lease_info(lease_id, ttl, 0))
+        let lease_id = match lease_id.and_then(|id| self.state.lease(id)) {
+            Some(lease) if lease.ttl == ttl => {
+                self.renew_with_ttl(lease.lease_id, ttl);
+                lease.lease_id
+            }
+            Some(LeaseInfo { lease_id, ttl, .. }) => return Err(Rejection::LeaseExists { lease_id, ttl }),
+            None => {
+                self.state.check_lease_limit()?;
+                self.state.revision = self.next_revision();
+                let lease_id = lease_id.unwrap_or_else(|| self.state.leases.allocate_id());
+                self.insert_lease(lease_id, LeaseKeys::Shared(Arc::default()), ttl);
+                lease_id
+            }
+        };
+        Ok(LeaseInfo {
+            lease_id,
+            ttl,
+            remaining: ttl.as_duration(),
+            instances: self.state.leases.get(lease_id).map_or(0, |lease| lease.instances),
+            own: false,
+        })
     }
 
     /// Revokes a lease and removes its instances. It isn't an error if the lease doesn't exist.
@@ -56,16 +55,6 @@ impl Applier<'_> {
         if let Some(earlier_deadline) = self.state.leases.renew_with_ttl(id, ttl, self.state.clock) {
             self.expiry_heap.push(earlier_deadline, id);
         }
-    }
-}
-
-fn shared_lease_info(lease_id: LeaseId, ttl: Ttl, instances: u32) -> LeaseInfo {
-    LeaseInfo {
-        lease_id,
-        ttl,
-        remaining: ttl.as_duration(),
-        instances,
-        own: false,
     }
 }
 

@@ -105,16 +105,13 @@ impl Leases {
 
     /// Adds a new lease, whose id must be unused.
     pub(super) fn insert(&mut self, id: LeaseId, keys: LeaseKeys, ttl: Ttl, deadline: LeaseTime) {
-        let instances = keys.len();
+        let lease = Lease {
+            deadline,
+            ttl,
+            instances: keys.len(),
+        };
         self.keys.insert(id, keys);
-        self.deadlines.insert(
-            id,
-            Lease {
-                deadline,
-                ttl,
-                instances,
-            },
-        );
+        self.deadlines.insert(id, lease);
     }
 
     /// Removes a lease, and returns the keys of its instances.

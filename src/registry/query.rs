@@ -10,104 +10,94 @@ use std::{
 use imbl::ordmap::DiffItem;
 
 use super::{
-    Change, NamespaceSummary, ServiceSummary, State, leases::Lease, leases::LeaseKeys, sort_key::SortKey,
-    summary::ServiceCounts,
+    Change, NamespaceSummary, ServiceSummary, State,
+    leases::{Lease, LeaseKeys},
+    sort_key::{SortKey, lower_bound},
 };
-use crate::model::{Instance, InstanceKey, LeaseId, LeaseInfo, Namespace, Revision, Scope, Selector, ServiceName};
+use crate::model::{
+    Instance, InstanceKey, LeaseId, LeaseInfo, Namespace, Scope, Selector, ServiceKey, ServiceName, Status,
+};
 
-type Instances<'a> = Box<dyn Iterator<Item = &'a Arc<Instance>> + Send + 'a>;
+type Iter<'a, T> = Box<dyn Iterator<Item = T> + Send + 'a>;
+type Instances<'a> = Iter<'a, &'a Arc<Instance>>;
 
 impl State {
     /// Returns the selected records following `after`, in key order.
     #[must_use]
-    pub fn select<'a>(
-        &'a self,
-        selector: &'a Selector,
-        after: Option<&InstanceKey>,
-    ) -> Box<dyn Iterator<Item = &'a Arc<Instance>> + Send + 'a> {
+    pub fn select<'a>(&'a self, selector: &'a Selector, after: Option<&InstanceKey>) -> Instances<'a> {
         let after = after.cloned();
-        let in_scope: Instances<'a> = if let Some(namespace) = &selector.namespace {
+        let in_scope = if let Some(namespace) = &selector.namespace {
             self.in_scope(namespace, &selector.scope, after)
         } else {
-            let from = after.as_ref().map(|key| &key.namespace);
-            let namespaces = self.summaries.namespace_names(from);
-            Box::new(namespaces.flat_map(move |namespace| self.in_scope(namespace, &selector.scope, after.clone())))
+            let lower = after.as_ref().map_or(Unbounded, |key| Included(&key.namespace));
+            let namespaces = self.summaries.namespaces.range::<_, Namespace>((lower, Unbounded));
+            Box::new(namespaces.flat_map(move |(name, _)| self.in_scope(name, &selector.scope, after.clone())))
         };
         Box::new(in_scope.filter(|instance| selector.selects(instance)))
     }
 
     /// Returns the records of one namespace and scope following `after`.
     fn in_scope<'a>(&'a self, namespace: &'a Namespace, scope: &'a Scope, after: Option<InstanceKey>) -> Instances<'a> {
-        match scope {
-            Scope::Services(names) => Box::new(names.iter().flat_map(move |name| {
-                let scan = self.scan((namespace.as_str(), name.as_str(), ""), after.as_ref());
-                scan.take_while(move |(key, _)| key.service == *name && key.namespace == *namespace)
-                    .map(|(_, instance)| instance)
-            })),
-            Scope::Prefix(prefix) => self.with_service_prefix(namespace, prefix, after.as_ref()),
-            Scope::All => self.with_service_prefix(namespace, "", after.as_ref()),
-        }
+        let prefix = match scope {
+            Scope::Services(names) => {
+                return Box::new(names.iter().flat_map(move |name| {
+                    self.scan(namespace, name.as_str(), after.as_ref(), move |service| service == name)
+                }));
+            }
+            Scope::Prefix(prefix) => prefix.as_str(),
+            Scope::All => "",
+        };
+        let has_prefix = move |service: &ServiceName| service.as_str().starts_with(prefix);
+        Box::new(self.scan(namespace, prefix, after.as_ref(), has_prefix))
     }
 
-    fn with_service_prefix<'a>(
+    /// Scans a namespace in key order, from `first_service` until a service is no longer `in_range`. Skips all keys up
+    /// to and including `after`.
+    fn scan<'a, F: Fn(&ServiceName) -> bool>(
         &'a self,
         namespace: &'a Namespace,
-        prefix: &'a str,
+        first_service: &str,
         after: Option<&InstanceKey>,
-    ) -> Instances<'a> {
-        let scan = self.scan((namespace.as_str(), prefix, ""), after);
-        Box::new(
-            scan.take_while(move |(key, _)| key.service.as_str().starts_with(prefix) && key.namespace == *namespace)
-                .map(|(_, instance)| instance),
-        )
+        in_range: F,
+    ) -> impl Iterator<Item = &'a Arc<Instance>> + use<'a, F> {
+        let from = (namespace.as_str(), first_service, "");
+        self.instances
+            .range::<_, dyn SortKey + '_>((lower_bound(&from, after), Unbounded))
+            .take_while(move |(key, _)| in_range(&key.service) && key.namespace == *namespace)
+            .map(|(_, instance)| instance)
     }
 
-    /// Returns the records with keys at least `from` and greater than `after`, in key order.
-    fn scan<'a>(
-        &'a self,
-        from: (&str, &str, &str),
-        after: Option<&InstanceKey>,
-    ) -> impl Iterator<Item = (&'a InstanceKey, &'a Arc<Instance>)> + Send + use<'a> {
-        let from: &dyn SortKey = &from;
-        let after = after.map(|key| key as &dyn SortKey).filter(|after| *after >= from);
-        let lower = after.map_or(Included(from), Excluded);
-        self.instances.range::<_, dyn SortKey + '_>((lower, Unbounded))
-    }
-
-    /// Returns the services following `after`, ordered by (namespace, service) and optionally limited to `namespace`.
+    /// Returns the services following `after`, ordered by (namespace, service). `only` limits them to one namespace.
     #[must_use]
-    pub fn services<'a>(
-        &'a self,
-        namespace: Option<&'a Namespace>,
-        after: Option<&(Namespace, ServiceName)>,
-    ) -> Box<dyn Iterator<Item = ServiceSummary> + Send + 'a> {
-        Box::new(
-            self.summaries
-                .services(namespace, after)
-                .map(|(namespace, service, counts)| {
-                    counts.summary(namespace, service, self.max_mod_revision(namespace, service, counts))
-                }),
-        )
-    }
-
-    /// Returns the highest `mod_revision` of a service's instances.
-    fn max_mod_revision(&self, namespace: &Namespace, service: &ServiceName, counts: &ServiceCounts) -> Revision {
-        counts.max_mod_revision().unwrap_or_else(|| {
-            self.scan((namespace.as_str(), service.as_str(), ""), None)
-                .take_while(|(key, _)| key.service == *service && key.namespace == *namespace)
-                .map(|(_, instance)| instance.mod_revision)
-                .max()
-                .unwrap_or_default()
-        })
+    pub fn services<'a>(&'a self, only: Option<&'a Namespace>, after: Option<&ServiceKey>) -> Iter<'a, ServiceSummary> {
+        let from = (only.map_or("", Namespace::as_str), "", "");
+        let range = (lower_bound(&from, after), Unbounded);
+        let services = self.summaries.services.range::<_, dyn SortKey + '_>(range);
+        let services = services.take_while(move |((namespace, _), _)| only.is_none_or(|only| only == namespace));
+        Box::new(services.map(|((namespace, service), counts)| ServiceSummary {
+            namespace: namespace.clone(),
+            service: service.clone(),
+            starting: counts.by_status[Status::Starting as usize],
+            up: counts.by_status[Status::Up as usize],
+            draining: counts.by_status[Status::Draining as usize],
+            down: counts.by_status[Status::Down as usize],
+            mod_revision: counts.max_mod_revision.unwrap_or_else(|| {
+                let records = self.scan(namespace, service.as_str(), None, |name| name == service);
+                records.map(|record| record.mod_revision).max().unwrap_or_default()
+            }),
+        }))
     }
 
     /// Returns the namespaces following `after`, in order.
     #[must_use]
-    pub fn namespaces<'a>(
-        &'a self,
-        after: Option<&Namespace>,
-    ) -> Box<dyn Iterator<Item = NamespaceSummary> + Send + 'a> {
-        Box::new(self.summaries.namespaces(after))
+    pub fn namespaces(&self, after: Option<&Namespace>) -> Iter<'_, NamespaceSummary> {
+        let lower = after.map_or(Unbounded, Excluded);
+        let namespaces = self.summaries.namespaces.range::<_, Namespace>((lower, Unbounded));
+        Box::new(namespaces.map(|(namespace, counts)| NamespaceSummary {
+            namespace: namespace.clone(),
+            services: counts.services,
+            instances: counts.instances,
+        }))
     }
 
     /// Returns a lease, if it exists.
@@ -119,7 +109,7 @@ impl State {
 
     /// Returns the leases following `after`, ordered by id.
     #[must_use]
-    pub fn leases<'a>(&'a self, after: Option<LeaseId>) -> Box<dyn Iterator<Item = LeaseInfo> + Send + 'a> {
+    pub fn leases(&self, after: Option<LeaseId>) -> Iter<'_, LeaseInfo> {
         let leases = self.leases.after(after);
         Box::new(leases.map(|(id, keys, lease)| self.lease_info(id, keys, lease)))
     }
@@ -136,17 +126,10 @@ impl State {
 
     /// Returns the keys of a lease's instances following `after`, in order.
     #[must_use]
-    pub fn lease_instances<'a>(
-        &'a self,
-        id: LeaseId,
-        after: Option<&InstanceKey>,
-    ) -> Box<dyn Iterator<Item = &'a InstanceKey> + Send + 'a> {
+    pub fn lease_instances(&self, id: LeaseId, after: Option<&InstanceKey>) -> Iter<'_, &InstanceKey> {
         match self.leases.keys(id) {
-            None => Box::new(iter::empty()),
-            Some(LeaseKeys::Own(key)) => {
-                let is_after = after.is_none_or(|after| key > after);
-                Box::new(iter::once(key).filter(move |_| is_after))
-            }
+            Some(LeaseKeys::Own(key)) if Some(key) > after => Box::new(iter::once(key)),
+            Some(LeaseKeys::Own(_)) | None => Box::new(iter::empty()),
             Some(LeaseKeys::Shared(keys)) => {
                 let lower = after.map_or(Unbounded, Excluded);
                 Box::new(keys.range::<_, InstanceKey>((lower, Unbounded)))

@@ -33,7 +33,11 @@ impl Applier<'_> {
         let before = self.state.instance(&key).cloned();
         self.state.check_fence(before.as_deref(), &key, spec.incarnation)?;
         check_revision(before.as_deref(), &key, command.expected_mod_revision)?;
-        let target = self.state.target_lease(before.as_deref(), spec, command.hold)?;
+        let target = match command.hold {
+            Hold::Own { ttl } => self.state.resolve_own_lease(before.as_deref(), spec, ttl),
+            Hold::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
+            Hold::Permanent => TargetLease::Permanent,
+        };
         self.state.check_capacity(&[before.as_deref()], target)?;
         let revision = self.next_revision();
         let (instance, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
@@ -46,17 +50,15 @@ impl Applier<'_> {
     /// Registers many instances in one revision, or none of them.
     pub(super) fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
         let target = match command.hold {
-            Hold::Own { .. } => {
-                return Err(Rejection::InvalidField {
-                    path: "hold".into(),
-                    problem: FieldProblem::BatchWithOwnLease,
-                });
-            }
+            Hold::Own { .. } => return Err(Rejection::invalid("hold", FieldProblem::BatchWithOwnLease)),
             Hold::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
             Hold::Permanent => TargetLease::Permanent,
         };
         let sorted = sort_by_key(&command.instances)?;
-        let keys = self.state.intern_keys(&sorted);
+        let mut keys = Vec::with_capacity(sorted.len());
+        for (spec, _) in &sorted {
+            keys.push(self.state.summaries.intern_after(&spec.key, keys.last()));
+        }
         let before: Vec<_> = keys.iter().map(|key| self.state.instance(key).cloned()).collect();
         // Report the first fenced instance in the order of the request.
         let rejections = sorted.iter().zip(&before).filter_map(|((spec, index), record)| {
@@ -95,7 +97,7 @@ impl Applier<'_> {
         target: TargetLease,
     ) -> (Arc<Instance>, RegisterEffect) {
         let key = before.map_or(key, |before| before.key().clone());
-        let lease = self.move_to_lease(&key, before.map(Arc::as_ref), target);
+        let lease = self.move_to_lease(&key, before.and_then(|before| before.lease_id()), target);
         let effect = match before {
             None => RegisterEffect::Created,
             Some(before) if before.lease_id() != lease.map(|(id, _)| id) => RegisterEffect::TookOver,
@@ -104,36 +106,20 @@ impl Applier<'_> {
             }
             Some(_) => RegisterEffect::Changed,
         };
-        let mut spec = spec.clone();
-        spec.key = key;
-        let instance = self.put(Instance {
-            spec,
-            lease,
-            create_revision: before.map_or(revision, |before| before.create_revision),
-            mod_revision: revision,
-            registered_at_ms: before.map_or(self.wall_ms, |before| before.registered_at_ms),
-            updated_at_ms: self.wall_ms,
-            encoded: std::sync::OnceLock::new(),
-        });
-        (instance, effect)
+        let spec = InstanceSpec { key, ..spec.clone() };
+        (self.put(revision, spec, lease, before), effect)
     }
 
-    /// Moves an instance from its current lease to its new one, and renews the new one.
-    fn move_to_lease(
-        &mut self,
-        key: &InstanceKey,
-        before: Option<&Instance>,
-        target: TargetLease,
-    ) -> Option<(LeaseId, Ttl)> {
-        let old_lease = before.and_then(Instance::lease_id);
-        let new_lease = match target {
+    /// Moves an instance from its `old` lease to the lease `to`, and renews the latter.
+    fn move_to_lease(&mut self, key: &InstanceKey, old: Option<LeaseId>, to: TargetLease) -> Option<(LeaseId, Ttl)> {
+        let new = match to {
             TargetLease::ExistingOwn { lease_id, .. } | TargetLease::Shared { lease_id, .. } => Some(lease_id),
             TargetLease::NewOwn { .. } | TargetLease::Permanent => None,
         };
-        if let Some(lease_id) = old_lease.filter(|_| old_lease != new_lease) {
+        if let Some(lease_id) = old.filter(|_| old != new) {
             self.state.leases.detach(lease_id, key);
         }
-        match target {
+        match to {
             TargetLease::ExistingOwn { lease_id, ttl } => {
                 self.renew_with_ttl(lease_id, ttl);
                 Some((lease_id, ttl))
@@ -144,7 +130,7 @@ impl Applier<'_> {
                 Some((lease_id, ttl))
             }
             TargetLease::Shared { lease_id, ttl } => {
-                if old_lease != Some(lease_id) {
+                if old != new {
                     self.state.leases.attach(lease_id, key.clone());
                 }
                 self.renew_with_ttl(lease_id, ttl);
@@ -156,58 +142,34 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Interns the instance keys. The input must be sorted by key.
-    fn intern_keys(&self, sorted: &[(&InstanceSpec, usize)]) -> Vec<InstanceKey> {
-        let mut keys: Vec<InstanceKey> = Vec::with_capacity(sorted.len());
-        for (spec, _) in sorted {
-            keys.push(self.summaries.intern_after(&spec.key, keys.last()));
-        }
-        keys
-    }
-
-    /// Resolves the lease to attach an instance to, or rejects the request.
-    fn target_lease(
-        &self,
-        before: Option<&Instance>,
-        spec: &InstanceSpec,
-        hold: Hold,
-    ) -> Result<TargetLease, Rejection> {
-        match hold {
-            Hold::Permanent => Ok(TargetLease::Permanent),
-            Hold::Shared { lease_id } => self.resolve_shared_lease(lease_id),
-            Hold::Own { ttl } => {
-                let existing_lease = before.and_then(|before| {
-                    let same_incarnation = before.spec.incarnation == spec.incarnation;
-                    before
-                        .lease_id()
-                        .filter(|id| same_incarnation && self.is_own_lease(*id))
-                });
-                Ok(
-                    existing_lease.map_or(TargetLease::NewOwn { ttl }, |lease_id| TargetLease::ExistingOwn {
-                        lease_id,
-                        ttl,
-                    }),
-                )
-            }
+    /// Reuses the record's dedicated lease if the incarnation is unchanged.
+    fn resolve_own_lease(&self, before: Option<&Instance>, spec: &InstanceSpec, ttl: Ttl) -> TargetLease {
+        let same_incarnation = before.filter(|before| before.spec.incarnation == spec.incarnation);
+        match same_incarnation.and_then(Instance::lease_id) {
+            Some(lease_id) if self.is_own_lease(lease_id) => TargetLease::ExistingOwn { lease_id, ttl },
+            _ => TargetLease::NewOwn { ttl },
         }
     }
 
     fn resolve_shared_lease(&self, lease_id: LeaseId) -> Result<TargetLease, Rejection> {
-        let lease = self.leases.get(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?;
+        let ttl = self.leases.get(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?.ttl;
         if self.is_own_lease(lease_id) {
-            return Err(Rejection::InvalidField {
-                path: "lease_id".into(),
-                problem: FieldProblem::LeaseNotShared(lease_id),
-            });
+            return Err(Rejection::invalid("lease_id", FieldProblem::LeaseNotShared(lease_id)));
         }
-        Ok(TargetLease::Shared {
-            lease_id,
-            ttl: lease.ttl,
-        })
+        Ok(TargetLease::Shared { lease_id, ttl })
     }
 
     fn is_own_lease(&self, lease_id: LeaseId) -> bool {
         matches!(self.leases.keys(lease_id), Some(LeaseKeys::Own(_)))
+    }
+
+    /// Checks that one more lease can be created.
+    pub(super) fn check_lease_limit(&self) -> Result<(), Rejection> {
+        let limit = self.settings.max_leases;
+        if self.lease_count() as u64 >= limit {
+            return Err(Rejection::TooManyLeases { limit });
+        }
+        Ok(())
     }
 
     /// Checks the limits for registering instances under `target`. `records` has the current record of each distinct
@@ -216,7 +178,7 @@ impl State {
         let records = || records.iter().copied();
         let new_count = records().filter(Option::is_none).count();
         let limit = self.settings.max_instances;
-        if new_count > 0 && exceeds(self.instance_count() + new_count, limit) {
+        if new_count > 0 && (self.instance_count() + new_count) as u64 > limit {
             return Err(Rejection::TooManyInstances { lease_id: None, limit });
         }
         match target {
@@ -226,18 +188,14 @@ impl State {
                 // new one.
                 let mut old_lease = records().flatten().filter_map(Instance::lease_id);
                 let frees_lease = old_lease.any(|id| self.is_own_lease(id));
-                let limit = self.settings.max_leases;
-                if !frees_lease && exceeds(self.lease_count() + 1, limit) {
-                    return Err(Rejection::TooManyLeases { limit });
-                }
-                Ok(())
+                if frees_lease { Ok(()) } else { self.check_lease_limit() }
             }
             TargetLease::Shared { lease_id, .. } => {
                 let attached_count = self.leases.keys(lease_id).map_or(0, LeaseKeys::len) as usize;
                 let unattached = records().filter(|record| record.and_then(Instance::lease_id) != Some(lease_id));
                 let added_count = unattached.count();
                 let limit = self.settings.max_instances_per_lease;
-                if added_count > 0 && exceeds(attached_count + added_count, limit) {
+                if added_count > 0 && (attached_count + added_count) as u64 > limit {
                     let lease_id = Some(lease_id);
                     return Err(Rejection::TooManyInstances { lease_id, limit });
                 }
@@ -247,24 +205,14 @@ impl State {
     }
 }
 
-pub(super) fn exceeds(count: usize, limit: u64) -> bool {
-    u64::try_from(count).map_or(true, |count| count > limit)
-}
-
 /// Returns the instances with their indexes, sorted by key. Rejects duplicate keys.
 fn sort_by_key(instances: &[InstanceSpec]) -> Result<Vec<(&InstanceSpec, usize)>, Rejection> {
     let mut sorted: Vec<(&InstanceSpec, usize)> = instances.iter().zip(0..).collect();
     sorted.sort_by(|(a, m), (b, n)| (&a.key, m).cmp(&(&b.key, n)));
-    let duplicate = sorted
-        .windows(2)
-        .filter(|pair| pair[0].0.key == pair[1].0.key)
-        .map(|pair| pair[1].1)
-        .min();
-    if let Some(index) = duplicate {
-        return Err(Rejection::InvalidField {
-            path: format!("instances[{index}].key"),
-            problem: FieldProblem::DuplicateKey,
-        });
+    let duplicates = sorted.windows(2).filter(|pair| pair[0].0.key == pair[1].0.key);
+    if let Some(index) = duplicates.map(|pair| pair[1].1).min() {
+        let path = format!("instances[{index}].key");
+        return Err(Rejection::invalid(path, FieldProblem::DuplicateKey));
     }
     Ok(sorted)
 }

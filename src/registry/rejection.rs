@@ -19,7 +19,7 @@ pub enum Rejection {
     /// The lease doesn't exist; it may have expired or been revoked.
     #[error("lease {0} not found: it never existed, was revoked, or has expired")]
     LeaseNotFound(LeaseId),
-    /// The lease exists with another TTL.
+    /// The lease exists with a different TTL.
     #[error("lease {lease_id} already exists with a TTL of {} ms", ttl.as_ms())]
     LeaseExists {
         /// The lease's id.
@@ -67,6 +67,13 @@ pub enum Rejection {
     },
 }
 
+impl Rejection {
+    pub(super) fn invalid(path: impl Into<String>, problem: FieldProblem) -> Self {
+        let path = path.into();
+        Self::InvalidField { path, problem }
+    }
+}
+
 /// The reason why a field has an invalid value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FieldProblem {
@@ -98,7 +105,7 @@ pub enum FieldProblem {
     /// The record would have this many metadata entries.
     #[error("would result in {0} metadata entries; at most {METADATA_MAX} are allowed")]
     TooManyMetadataEntries(u64),
-    /// The record would have this many bytes.
+    /// The record would be this many bytes long.
     #[error("would result in a record of {0} bytes; at most {RECORD_MAX_BYTES} are allowed")]
     RecordTooLarge(u64),
     /// The limit is below the current usage.

@@ -17,10 +17,10 @@ pub(super) const REQUEST_RETENTION: Duration = Duration::from_secs(65);
 /// The size limit of the instance records in stored outcomes. Beyond the limit, the oldest records are evicted, but
 /// their requests are still deduplicated.
 const RECORDS_MAX_BYTES: u64 = 64 << 20;
-/// The typical size of a remembered request in a snapshot, without a record.
+/// The typical size of a deduplication entry in a snapshot, excluding its instance record.
 const REQUEST_BYTES: u64 = 64;
 
-/// A request that was applied, and its outcome.
+/// An entry in the deduplication table: an applied request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RememberedRequest {
     /// The id that all attempts share.
@@ -65,7 +65,7 @@ pub enum FirstOutcome {
     Other(Result<Outcome, Rejection>),
 }
 
-/// The remembered requests, oldest first.
+/// The deduplication table, oldest request first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
     recent: Vector<RememberedRequest>,
@@ -133,7 +133,7 @@ impl Requests {
 }
 
 impl State {
-    /// Estimates the size of the remembered requests in a snapshot.
+    /// Estimates the size of the deduplication table in a snapshot.
     #[must_use]
     pub fn remembered_bytes(&self) -> u64 {
         self.requests.record_bytes + self.requests.len() as u64 * REQUEST_BYTES
@@ -241,29 +241,22 @@ impl Applier<'_> {
     pub(super) fn reply_to_retry(&mut self, request: &Request) -> Option<CommandReply> {
         let first = self.request_index.find(&self.state.requests, request.id?)?;
         let Some(reply) = first.reply(request, self.state) else {
-            return Some(self.reject_reused_id());
+            return Some(CommandReply {
+                revision: self.state.revision,
+                result: Err(Rejection::invalid("request_id", FieldProblem::RequestIdReused)),
+            });
         };
         self.renew_on_retry(&request.command, &reply);
         Some(reply)
     }
 
-    /// Remembers the reply to the first attempt of a request, if the request has an id.
+    /// Caches the reply for retries, if the request has an id.
     pub(super) fn remember(&mut self, request: &Request, reply: &CommandReply) {
         let Some(id) = request.id else { return };
         let requests = &mut self.state.requests;
         let seq = requests.first_seq + requests.len() as u64;
         self.request_index.0.insert(id, seq);
         requests.push(RememberedRequest::new(id, request.checksum, self.state.clock, reply));
-    }
-
-    fn reject_reused_id(&self) -> CommandReply {
-        CommandReply {
-            revision: self.state.revision,
-            result: Err(Rejection::InvalidField {
-                path: "request_id".into(),
-                problem: FieldProblem::RequestIdReused,
-            }),
-        }
     }
 
     /// Renews the command's lease if it still exists, because the client counts the TTL from the attempt that got a
@@ -278,11 +271,7 @@ impl Applier<'_> {
             },
             _ => None,
         };
-        if let Some(lease_id) = lease_id
-            && let Some(ttl) = self.state.leases.get(lease_id).map(|lease| lease.ttl)
-        {
-            self.renew_with_ttl(lease_id, ttl);
-        }
+        self.state.leases.renew(lease_id.as_slice(), self.state.clock);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Both are part of the state, so that all nodes apply an entry by the same rules.
 
-use super::{FieldProblem, Outcome, Rejection, apply::Applier, register::exceeds};
+use super::{FieldProblem, Outcome, Rejection, apply::Applier};
 use crate::model::limits;
 
 /// The settings that `apply` uses. Nodes with different settings would diverge.
@@ -18,7 +18,7 @@ pub struct Settings {
     pub max_fences: u64,
     /// The newest format that may be used, or 0 for the newest one that all members support.
     pub format_max: u32,
-    /// The maximum number of requests whose outcomes are remembered.
+    /// The capacity of the deduplication table.
     pub max_remembered_requests: u64,
 }
 
@@ -98,7 +98,7 @@ impl Applier<'_> {
     pub(super) fn set_format(&mut self, format: &Format) -> Result<Outcome, Rejection> {
         let max = self.state.settings.format_max;
         if max > 0 && format.number > max {
-            return Err(invalid_field("format", FieldProblem::AboveFormatMax(max.into())));
+            return Err(Rejection::invalid("format", FieldProblem::AboveFormatMax(max.into())));
         }
         if format.number > self.state.format.number {
             self.state.revision = self.next_revision();
@@ -131,7 +131,7 @@ impl Applier<'_> {
         let format = state.format.number;
         if format_max.is_some_and(|max| max > 0 && max < format) {
             let problem = FieldProblem::BelowFormatInUse(format.into());
-            return Err(invalid_field("settings.format_max", problem));
+            return Err(Rejection::invalid("settings.format_max", problem));
         }
         let settings = change.applied_to(&state.settings);
         if settings != state.settings {
@@ -145,17 +145,12 @@ impl Applier<'_> {
 /// Rejects a limit below the current usage.
 fn check_limit(field: &str, limit: Option<u64>, count: impl FnOnce() -> usize) -> Result<(), Rejection> {
     let Some(limit) = limit else { return Ok(()) };
-    let count = count();
-    if exceeds(count, limit) {
-        let problem = FieldProblem::BelowCurrentUsage(count as u64);
-        return Err(invalid_field(&format!("settings.{field}"), problem));
+    let count = count() as u64;
+    if count > limit {
+        let problem = FieldProblem::BelowCurrentUsage(count);
+        return Err(Rejection::invalid(format!("settings.{field}"), problem));
     }
     Ok(())
-}
-
-fn invalid_field(path: &str, problem: FieldProblem) -> Rejection {
-    let path = path.to_owned();
-    Rejection::InvalidField { path, problem }
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Converts a state to a sequence of snapshot items and back.
 //!
 //! The order is canonical: the format (omitted for format 1), the counters and settings, leases by id, instances by
-//! key, fences by key, remembered requests oldest first. Equal states have equal sequences, so nodes can compare hashes
-//! of them. Everything that can be derived from the items is left out: summaries, the instances of each lease, and the
-//! heap of deadlines.
+//! key, fences by key, deduplication entries oldest first. Equal states have equal sequences, so nodes can compare
+//! hashes of them. Everything that can be derived from the items is left out: summaries, the instances of each lease,
+//! and the heap of deadlines.
 //!
 //! Snapshots come from disk and from other nodes, so restoring rejects any sequence that a state machine couldn't have
 //! written.
@@ -13,9 +13,7 @@ use std::{iter, sync::Arc};
 use super::{
     FirstOutcome, Format, RememberedRequest, Settings, State,
     fences::{self, Fence},
-    leases::Lease,
-    leases::LeaseKeys,
-    leases::Leases,
+    leases::{Lease, LeaseKeys, Leases},
 };
 use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revision, Ttl};
 
@@ -23,6 +21,22 @@ use crate::model::{Incarnation, Instance, InstanceKey, LeaseId, LeaseTime, Revis
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid snapshot: {0}")]
 pub struct InvalidSnapshot(pub String);
+
+/// Returns an [`InvalidSnapshot`] error with a formatted message.
+macro_rules! bail {
+    ($($message:tt)+) => {
+        return Err(InvalidSnapshot(format!($($message)+)).into())
+    };
+}
+
+/// Bails unless the condition holds.
+macro_rules! ensure {
+    ($condition:expr, $($message:tt)+) => {
+        if !$condition {
+            bail!($($message)+);
+        }
+    };
+}
 
 /// The highest revision that is accepted. A registry with a million revisions per second would take more than 100,000
 /// years to reach it. The limit leaves headroom below the API's `int64` maximum.
@@ -111,21 +125,36 @@ impl State {
         let mut first = items.next().transpose()?;
         let mut format = Format::default();
         if let Some(SnapshotItem::Format(current)) = first {
-            ensure(current.number > Format::FIRST, || {
-                "unexpected format item for the initial format".into()
-            })?;
+            let is_upgrade = current.number > Format::FIRST;
+            ensure!(is_upgrade, "unexpected format item for the initial format");
             format = current;
             first = items.next().transpose()?;
         }
-        let mut builder = match first {
-            Some(SnapshotItem::State {
+        let Some(first) = first else { bail!("no items") };
+        let SnapshotItem::State {
+            revision,
+            clock,
+            next_lease_id,
+            settings,
+        } = first
+        else {
+            bail!("missing state item");
+        };
+        let in_range = (LeaseId(1)..=LeaseId::FIRST_CALLER_CHOSEN).contains(&next_lease_id);
+        ensure!(in_range, "invalid next lease id {next_lease_id}");
+        ensure!(revision <= REVISION_MAX, "revision {revision} is too large");
+        let allowed = settings.format_max == 0 || format.number <= settings.format_max;
+        ensure!(allowed, "format {} exceeds format_max", format.number);
+        let mut builder = StateBuilder {
+            state: State {
                 revision,
                 clock,
-                next_lease_id,
+                format,
                 settings,
-            }) => StateBuilder::new(format, revision, clock, next_lease_id, settings)?,
-            Some(_) => return Err(InvalidSnapshot("missing state item".into()).into()),
-            None => return Err(InvalidSnapshot("no items".into()).into()),
+                leases: Leases::with_next_id(next_lease_id),
+                ..State::default()
+            },
+            ..StateBuilder::default()
         };
         for item in items {
             builder.add(item?)?;
@@ -133,6 +162,8 @@ impl State {
         Ok(builder.finish()?)
     }
 }
+
+type Validation = Result<(), InvalidSnapshot>;
 
 /// A lease whose instances haven't all been restored yet.
 struct PendingLease {
@@ -143,6 +174,7 @@ struct PendingLease {
 }
 
 /// A state that is being restored.
+#[derive(Default)]
 struct StateBuilder {
     state: State,
     /// `lease_ids[i]` is the id of `leases[i]`. The ids are stored separately for fast binary search.
@@ -153,51 +185,13 @@ struct StateBuilder {
     request_ids: Vec<u128>,
 }
 
-fn ensure(condition: bool, message: impl FnOnce() -> String) -> Result<(), InvalidSnapshot> {
-    if condition {
-        Ok(())
-    } else {
-        Err(InvalidSnapshot(message()))
-    }
-}
-
 impl StateBuilder {
-    fn new(
-        format: Format,
-        revision: Revision,
-        clock: LeaseTime,
-        next_lease_id: LeaseId,
-        settings: Settings,
-    ) -> Result<Self, InvalidSnapshot> {
-        let in_range = next_lease_id >= LeaseId(1) && next_lease_id <= LeaseId::FIRST_CALLER_CHOSEN;
-        ensure(in_range, || format!("invalid next lease id {next_lease_id}"))?;
-        ensure(revision <= REVISION_MAX, || format!("revision {revision} is too large"))?;
-        let allowed = settings.format_max == 0 || format.number <= settings.format_max;
-        ensure(allowed, || format!("format {} exceeds format_max", format.number))?;
-        let state = State {
-            revision,
-            clock,
-            format,
-            settings,
-            leases: Leases::with_next_id(next_lease_id),
-            ..State::default()
-        };
-        Ok(Self {
-            state,
-            lease_ids: Vec::new(),
-            leases: Vec::new(),
-            last_instance: None,
-            last_fence: None,
-            request_ids: Vec::new(),
-        })
-    }
-
-    fn add(&mut self, item: SnapshotItem) -> Result<(), InvalidSnapshot> {
+    fn add(&mut self, item: SnapshotItem) -> Validation {
         let in_order = self.state.requests.len() == 0 || matches!(item, SnapshotItem::Request(_));
-        ensure(in_order, || "unexpected item after the request items".into())?;
+        ensure!(in_order, "unexpected item after the request items");
         match item {
-            SnapshotItem::Format(_) => Err(InvalidSnapshot("format item is out of order".into())),
-            SnapshotItem::State { .. } => Err(InvalidSnapshot("duplicate state item".into())),
+            SnapshotItem::Format(_) => bail!("format item is out of order"),
+            SnapshotItem::State { .. } => bail!("duplicate state item"),
             SnapshotItem::Lease {
                 lease_id,
                 ttl,
@@ -214,62 +208,45 @@ impl StateBuilder {
         }
     }
 
-    fn add_lease(
-        &mut self,
-        lease_id: LeaseId,
-        ttl: Ttl,
-        own: bool,
-        deadline: LeaseTime,
-    ) -> Result<(), InvalidSnapshot> {
+    fn add_lease(&mut self, lease_id: LeaseId, ttl: Ttl, own: bool, deadline: LeaseTime) -> Validation {
         let in_order = self.last_instance.is_none()
             && self.last_fence.is_none()
             && self.lease_ids.last().is_none_or(|last| *last < lease_id);
-        ensure(in_order, || format!("lease {lease_id} is out of order"))?;
+        ensure!(in_order, "lease {lease_id} is out of order");
         let assigned = lease_id >= LeaseId(1) && lease_id < self.state.leases.next_id();
-        ensure(assigned || (!own && lease_id.is_caller_chosen()), || {
-            format!("lease {lease_id} was never assigned")
-        })?;
-        let max_deadline = self.state.clock.after(ttl.as_duration());
-        ensure(deadline <= max_deadline, || {
-            format!("the deadline of lease {lease_id} is more than one TTL ahead")
-        })?;
+        let is_valid = assigned || (!own && lease_id.is_caller_chosen());
+        ensure!(is_valid, "lease {lease_id} was never assigned");
+        let in_range = deadline <= self.state.clock.after(ttl.as_duration());
+        ensure!(in_range, "the deadline of lease {lease_id} is more than one TTL ahead");
         self.lease_ids.push(lease_id);
         let keys = (!own).then(|| LeaseKeys::Shared(Arc::default()));
         self.leases.push(PendingLease { ttl, deadline, keys });
         Ok(())
     }
 
-    fn add_instance(&mut self, mut instance: Arc<Instance>) -> Result<(), InvalidSnapshot> {
+    fn add_instance(&mut self, mut instance: Arc<Instance>) -> Validation {
         let key = instance.key();
         let in_order = self.last_fence.is_none() && self.last_instance.as_ref().is_none_or(|last| last < key);
-        ensure(in_order, || format!("instance {key} is out of order"))?;
+        ensure!(in_order, "instance {key} is out of order");
         let (create_revision, mod_revision) = (instance.create_revision, instance.mod_revision);
         let revisions_valid =
             Revision(1) <= create_revision && create_revision <= mod_revision && mod_revision <= self.state.revision;
-        ensure(revisions_valid, || {
-            format!(
-                "instance {key} has create_revision {create_revision} and mod_revision {mod_revision} at revision {}",
-                self.state.revision
-            )
-        })?;
+        ensure!(
+            revisions_valid,
+            "instance {key} has create_revision {create_revision} and mod_revision {mod_revision} at revision {}",
+            self.state.revision
+        );
         let key = self.state.summaries.intern_after(key, self.last_instance.as_ref());
         if let Some((lease_id, ttl)) = instance.lease {
             let Some(lease) = self.find_lease(lease_id) else {
-                return Err(InvalidSnapshot(format!(
-                    "instance {key} refers to lease {lease_id}, which doesn't exist"
-                )));
+                bail!("instance {key} refers to lease {lease_id}, which doesn't exist");
             };
-            ensure(lease.ttl == ttl, || {
-                format!("instance {key} and its lease {lease_id} have different TTLs")
-            })?;
+            let same_ttl = lease.ttl == ttl;
+            ensure!(same_ttl, "instance {key} and its lease {lease_id} have different TTLs");
             match &mut lease.keys {
                 None => lease.keys = Some(LeaseKeys::Own(key.clone())),
                 Some(LeaseKeys::Shared(keys)) => drop(Arc::make_mut(keys).insert(key.clone())),
-                Some(LeaseKeys::Own(_)) => {
-                    return Err(InvalidSnapshot(format!(
-                        "dedicated lease {lease_id} has multiple instances"
-                    )));
-                }
+                Some(LeaseKeys::Own(_)) => bail!("dedicated lease {lease_id} has multiple instances"),
             }
         }
         self.last_instance = Some(key.clone());
@@ -282,43 +259,35 @@ impl StateBuilder {
     }
 
     fn find_lease(&mut self, id: LeaseId) -> Option<&mut PendingLease> {
-        // Ids are assigned in sequence, so try the position that the lease has if none before it was removed.
+        // Ids are assigned in sequence, so first try the index that assumes no gaps.
         let guess = usize::try_from(id.0.checked_sub(self.lease_ids.first()?.0)?).ok();
         let guess = guess.filter(|index| self.lease_ids.get(*index) == Some(&id));
         let index = guess.or_else(|| self.lease_ids.binary_search(&id).ok())?;
         self.leases.get_mut(index)
     }
 
-    fn add_fence(
-        &mut self,
-        key: InstanceKey,
-        incarnation: Incarnation,
-        until: LeaseTime,
-    ) -> Result<(), InvalidSnapshot> {
+    fn add_fence(&mut self, key: InstanceKey, incarnation: Incarnation, until: LeaseTime) -> Validation {
         let in_order = self.last_fence.as_ref().is_none_or(|last| *last < key);
-        ensure(in_order, || format!("fence for {key} is out of order"))?;
-        ensure(self.state.instance(&key).is_none(), || {
-            format!("{key} has both a record and a fence")
-        })?;
-        ensure(until <= self.state.clock.after(fences::FENCE_TTL), || {
-            format!("fence for {key} exceeds the maximum lifetime")
-        })?;
+        ensure!(in_order, "fence for {key} is out of order");
+        let is_removed = self.state.instance(&key).is_none();
+        ensure!(is_removed, "{key} has both a record and a fence");
+        let in_range = until <= self.state.clock.after(fences::FENCE_TTL);
+        ensure!(in_range, "fence for {key} exceeds the maximum lifetime");
         self.state.fences.insert(key.clone(), Fence { incarnation, until });
-        let within_limit =
-            u64::try_from(self.state.fences.len()).is_ok_and(|len| len <= self.state.settings.max_fences);
-        ensure(within_limit, || {
-            format!("more than {} fences", self.state.settings.max_fences)
-        })?;
+        let limit = self.state.settings.max_fences;
+        ensure!(self.state.fences.len() as u64 <= limit, "more than {limit} fences");
         self.last_fence = Some(key);
         Ok(())
     }
 
-    fn add_request(&mut self, mut request: RememberedRequest) -> Result<(), InvalidSnapshot> {
+    fn add_request(&mut self, mut request: RememberedRequest) -> Validation {
         let last = self.state.requests.newest();
         let in_order = last.is_none_or(|last| last.applied_at <= request.applied_at);
-        ensure(in_order && request.applied_at <= self.state.clock, || {
-            format!("request {:?} is out of order", request.id)
-        })?;
+        ensure!(
+            in_order && request.applied_at <= self.state.clock,
+            "request {:?} is out of order",
+            request.id
+        );
         self.request_ids.push(u128::from_ne_bytes(request.id.0));
         // The registry usually still has the same record, so share its allocation.
         if let FirstOutcome::Updated {
@@ -341,9 +310,8 @@ impl StateBuilder {
             self.state.leases.insert(lease_id, keys, lease.ttl, lease.deadline);
         }
         self.request_ids.sort_unstable();
-        ensure(self.request_ids.is_sorted_by(|a, b| a < b), || {
-            "duplicate request id".into()
-        })?;
+        let are_unique = self.request_ids.is_sorted_by(|a, b| a < b);
+        ensure!(are_unique, "duplicate request id");
         Ok(self.state)
     }
 }

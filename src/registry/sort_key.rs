@@ -4,7 +4,7 @@
 //! starts at a position that no instance can have, such as one with an empty id. The trait object `dyn SortKey`
 //! compares such a position with the keys of the maps.
 
-use std::{borrow::Borrow, cmp::Ordering};
+use std::{borrow::Borrow, cmp::Ordering, ops::Bound};
 
 use crate::model::{InstanceKey, Namespace, ServiceName};
 
@@ -12,6 +12,14 @@ use crate::model::{InstanceKey, Namespace, ServiceName};
 pub(super) trait SortKey {
     /// Returns namespace, service and id, any of which may be empty.
     fn sort_key(&self) -> (&str, &str, &str);
+}
+
+/// Returns the lower bound of a scan that starts at `from` and skips all keys up to and including `after`.
+pub(super) fn lower_bound<'a>(from: &'a dyn SortKey, after: Option<&'a impl SortKey>) -> Bound<&'a dyn SortKey> {
+    match after {
+        Some(after) if after.sort_key() >= from.sort_key() => Bound::Excluded(after),
+        _ => Bound::Included(from),
+    }
 }
 
 impl SortKey for InstanceKey {

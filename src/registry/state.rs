@@ -87,7 +87,7 @@ impl State {
     }
 
     fn count_replaced(&mut self, record: Option<&Instance>) {
-        // A record may also have its encoded form.
+        // Count the record twice, because it may also cache its encoding.
         let record_bytes = record.map_or(0, |record| 2 * record.spec.encoded_bytes() as u64);
         self.replaced_bytes += CHANGE_OVERHEAD_BYTES + record_bytes;
     }
@@ -99,7 +99,7 @@ impl State {
         self.replaced_bytes
     }
 
-    /// Drops the fences and remembered requests, which lists don't read.
+    /// Drops the fences and the deduplication table, which lists don't read.
     #[must_use]
     pub fn for_listing(self) -> Self {
         Self {

@@ -1,12 +1,10 @@
 //! The number of instances of each service and namespace. Every change updates the counts, so that listing the services
 //! of a large registry doesn't count instances.
 
-use std::ops::Bound::{Excluded, Included, Unbounded};
-
 use imbl::OrdMap;
 
 use super::sort_key::SortKey;
-use crate::model::{Instance, InstanceKey, Namespace, Revision, ServiceName, Status};
+use crate::model::{Instance, InstanceKey, Namespace, Revision, ServiceKey, ServiceName};
 
 /// A service, with the number of its instances in each status.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,66 +36,19 @@ pub struct NamespaceSummary {
     pub instances: u32,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ServiceCounts {
-    starting: u32,
-    up: u32,
-    draining: u32,
-    down: u32,
+    /// The number of instances, indexed by `Status`.
+    pub(super) by_status: [u32; 4],
     /// The highest `mod_revision` of the service's instances, or `None` after the newest instance was removed. Readers
-    /// then scan the instances, until the next insert or update sets the field again.
-    max_mod_revision: Option<Revision>,
-}
-
-impl ServiceCounts {
-    const EMPTY: Self = Self {
-        starting: 0,
-        up: 0,
-        draining: 0,
-        down: 0,
-        max_mod_revision: Some(Revision(0)),
-    };
-
-    fn count_mut(&mut self, status: Status) -> &mut u32 {
-        match status {
-            Status::Starting => &mut self.starting,
-            Status::Up => &mut self.up,
-            Status::Draining => &mut self.draining,
-            Status::Down => &mut self.down,
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.starting == 0 && self.up == 0 && self.draining == 0 && self.down == 0
-    }
-
-    /// Returns the highest `mod_revision` of the service's instances, or `None` if the caller must search for it.
-    pub(super) fn max_mod_revision(&self) -> Option<Revision> {
-        self.max_mod_revision
-    }
-
-    pub(super) fn summary(
-        &self,
-        namespace: &Namespace,
-        service: &ServiceName,
-        max_mod_revision: Revision,
-    ) -> ServiceSummary {
-        ServiceSummary {
-            namespace: namespace.clone(),
-            service: service.clone(),
-            starting: self.starting,
-            up: self.up,
-            draining: self.draining,
-            down: self.down,
-            mod_revision: max_mod_revision,
-        }
-    }
+    /// then scan the instances until the next insert or update sets the field again.
+    pub(super) max_mod_revision: Option<Revision>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct NamespaceCounts {
-    services: u32,
-    instances: u32,
+pub(super) struct NamespaceCounts {
+    pub(super) services: u32,
+    pub(super) instances: u32,
 }
 
 fn service_sort_key(key: &InstanceKey) -> (&str, &str, &str) {
@@ -107,8 +58,8 @@ fn service_sort_key(key: &InstanceKey) -> (&str, &str, &str) {
 /// The counts of all services and namespaces that have instances.
 #[derive(Clone, Debug, Default)]
 pub(super) struct InstanceCounts {
-    services: OrdMap<(Namespace, ServiceName), ServiceCounts>,
-    namespaces: OrdMap<Namespace, NamespaceCounts>,
+    pub(super) services: OrdMap<ServiceKey, ServiceCounts>,
+    pub(super) namespaces: OrdMap<Namespace, NamespaceCounts>,
 }
 
 impl InstanceCounts {
@@ -124,20 +75,20 @@ impl InstanceCounts {
             None => {
                 is_new = true;
                 let service = (key.namespace.clone(), key.service.clone());
-                self.services.entry(service).or_insert(ServiceCounts::EMPTY)
+                self.services.entry(service).or_default()
             }
         };
         if let Some(before) = before {
-            *counts.count_mut(before.spec.status) -= 1;
+            counts.by_status[before.spec.status as usize] -= 1;
             if counts.max_mod_revision == Some(before.mod_revision) {
                 counts.max_mod_revision = None;
             }
         }
         if let Some(after) = after {
-            *counts.count_mut(after.spec.status) += 1;
-            counts.max_mod_revision = Some(counts.max_mod_revision.unwrap_or_default().max(after.mod_revision));
+            counts.by_status[after.spec.status as usize] += 1;
+            counts.max_mod_revision = counts.max_mod_revision.max(Some(after.mod_revision));
         }
-        let is_empty = counts.is_empty();
+        let is_empty = counts.by_status == [0; 4];
         if is_empty {
             self.services.remove(&sort_key as &dyn SortKey);
         }
@@ -172,50 +123,6 @@ impl InstanceCounts {
         } else {
             key.clone()
         }
-    }
-
-    /// Returns the services following `after`, ordered by (namespace, service) and optionally limited to `namespace`.
-    pub(super) fn services<'a>(
-        &'a self,
-        namespace: Option<&'a Namespace>,
-        after: Option<&(Namespace, ServiceName)>,
-    ) -> impl Iterator<Item = (&'a Namespace, &'a ServiceName, &'a ServiceCounts)> + Send + use<'a> {
-        let first = (namespace.map_or("", Namespace::as_str), "", "");
-        let lower: &dyn SortKey = &first;
-        let after = after
-            .map(|service| service as &dyn SortKey)
-            .filter(|after| *after >= lower);
-        let lower = after.map_or(Included(lower), Excluded);
-        self.services
-            .range::<_, dyn SortKey + '_>((lower, Unbounded))
-            .take_while(move |((other, _), _)| namespace.is_none_or(|namespace| namespace == other))
-            .map(|((namespace, service), counts)| (namespace, service, counts))
-    }
-
-    /// Returns the namespaces following `after`, in order.
-    pub(super) fn namespaces<'a>(
-        &'a self,
-        after: Option<&Namespace>,
-    ) -> impl Iterator<Item = NamespaceSummary> + Send + use<'a> {
-        let lower = after.map_or(Unbounded, Excluded);
-        self.namespaces
-            .range::<_, Namespace>((lower, Unbounded))
-            .map(|(namespace, count)| NamespaceSummary {
-                namespace: namespace.clone(),
-                services: count.services,
-                instances: count.instances,
-            })
-    }
-
-    /// Returns the namespace names in order, starting at `from`.
-    pub(super) fn namespace_names<'a>(
-        &'a self,
-        from: Option<&Namespace>,
-    ) -> impl Iterator<Item = &'a Namespace> + Send + use<'a> {
-        let lower = from.map_or(Unbounded, Included);
-        self.namespaces
-            .range::<_, Namespace>((lower, Unbounded))
-            .map(|(namespace, _)| namespace)
     }
 }
 

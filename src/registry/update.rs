@@ -1,13 +1,11 @@
 //! The Update command, which changes some fields of a record. It doesn't renew the lease.
 
-use std::sync::{Arc, OnceLock};
-
 use super::{
     FieldProblem, Outcome, Rejection, Update,
     apply::{Applier, check_revision},
 };
 use crate::model::{
-    Instance, InstanceSpec, Text,
+    InstanceSpec, Text,
     limits::{METADATA_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
@@ -21,28 +19,15 @@ impl Applier<'_> {
         }
         check_revision(Some(&before), key, command.expected_mod_revision)?;
         let spec = command.applied_to(&before.spec);
-        if spec == before.spec {
-            return Ok(Outcome::Updated {
-                instance: Some(before),
-                changed: false,
-            });
-        }
-        check_limits(&spec, command)?;
-        let revision = self.next_revision();
-        self.state.revision = revision;
-        let instance: Arc<Instance> = self.put(Instance {
-            spec,
-            lease: before.lease,
-            create_revision: before.create_revision,
-            mod_revision: revision,
-            registered_at_ms: before.registered_at_ms,
-            updated_at_ms: self.wall_ms,
-            encoded: OnceLock::new(),
-        });
-        Ok(Outcome::Updated {
-            instance: Some(instance),
-            changed: true,
-        })
+        let changed = spec != before.spec;
+        let instance = if changed {
+            check_limits(&spec, command)?;
+            self.state.revision = self.next_revision();
+            Some(self.put(self.state.revision, spec, before.lease, Some(&before)))
+        } else {
+            Some(before)
+        };
+        Ok(Outcome::Updated { instance, changed })
     }
 }
 
@@ -79,12 +64,9 @@ impl Update {
     }
 }
 
-/// Checks the limits that also depend on the existing record, and not only on the request.
+/// Checks the limits that request validation can't, because they depend on the existing record.
 fn check_limits(spec: &InstanceSpec, command: &Update) -> Result<(), Rejection> {
-    let invalid = |path: &str, problem| {
-        let path = path.to_owned();
-        Err(Rejection::InvalidField { path, problem })
-    };
+    let invalid = |path: &str, problem| Err(Rejection::invalid(path, problem));
     let tags = spec.tags.len();
     if tags > TAGS_MAX {
         return invalid("add_tags", FieldProblem::TooManyTags(tags as u64));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
-    model::{Hold, Match, MatchField, MatchOp, Status},
+    model::{Hold, Match, MatchField, MatchOp, Revision},
     registry::fixture::{RegistryHarness, deregister, key, own_lease, shared_lease, spec},
 };
 
