@@ -12,13 +12,19 @@
 //! Every error has an `ErrorInfo`. [`ApiError::from_status`] is the inverse of [`ApiError::into_status`], and
 //! never interprets the message.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
 
 use prost::Message as _;
 use tonic::Code;
-use tonic_types::{FieldViolation, QuotaViolation, pb};
+use tonic_types::{
+    BadRequest, ErrorDetail, ErrorInfo, FieldViolation, QuotaFailure, ResourceInfo, RetryInfo, RpcStatusExt as _,
+    StatusExt as _, pb,
+};
 
-use crate::time::{duration_from_proto, duration_to_proto};
+use crate::time::duration_from_proto;
 
 /// The `ErrorInfo.domain` of Roster's errors.
 pub const DOMAIN: &str = "roster";
@@ -27,7 +33,6 @@ const MESSAGE_MAX_BYTES: usize = 1 << 10;
 const OUTCOME_KEY: &str = "outcome";
 const LEADER_KEY: &str = "leader";
 const REVISION_KEY: &str = "revision";
-const TYPE_URL_PREFIX: &str = "type.googleapis.com/google.rpc.";
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $reason:ident = $name:literal, $code:ident, $retry_ms:expr, $is_rejection:literal;)*) => {
@@ -60,7 +65,7 @@ macro_rules! reasons {
                 ms.map(Duration::from_millis)
             }
 
-            /// Returns whether the state machine rejected the write. Unlike other errors, this result covers every
+            /// Returns true if the state machine rejected the write. Unlike other errors, this result covers every
             /// attempt of the write.
             #[must_use]
             pub fn is_rejection(self) -> bool {
@@ -212,9 +217,23 @@ impl ApiError {
     /// Converts the error to a gRPC status.
     #[must_use]
     pub fn into_status(self) -> tonic::Status {
-        let status = self.into_proto();
-        let bytes = status.encode_to_vec().into();
-        tonic::Status::with_details(Code::from_i32(status.code), status.message, bytes)
+        let mut metadata = HashMap::from_iter(self.metadata);
+        metadata.extend(self.outcome.map(|outcome| (OUTCOME_KEY.into(), outcome.name().into())));
+        metadata.extend(self.leader.map(|leader| (LEADER_KEY.into(), leader)));
+        metadata.extend(self.revision.map(|number| (REVISION_KEY.into(), number.to_string())));
+        let mut details: Vec<ErrorDetail> = vec![ErrorInfo::new(self.reason.name(), DOMAIN, metadata).into()];
+        details.extend(self.retry_after.map(|delay| RetryInfo::new(Some(delay)).into()));
+        if !self.violations.is_empty() {
+            let violation = |(field, description)| FieldViolation::new(field, description);
+            details.push(BadRequest::new(Vec::from_iter(self.violations.into_iter().map(violation))).into());
+        }
+        if let Some((subject, description)) = self.quota {
+            details.push(QuotaFailure::with_violation(subject, description).into());
+        }
+        if let Some((resource_type, name)) = self.resource {
+            details.push(ResourceInfo::new(resource_type, name, "", "").into());
+        }
+        tonic::Status::with_error_details_vec(self.reason.code(), self.message, details)
     }
 
     /// Decodes the error from a gRPC status. Returns `None` if the status isn't from Roster, or if its reason is
@@ -229,104 +248,39 @@ impl ApiError {
     /// Converts the error to a `google.rpc.Status`, as used in a watch's CANCELED message.
     #[must_use]
     pub fn into_proto(self) -> pb::Status {
-        let mut metadata = self.metadata;
-        metadata.extend(self.outcome.map(|outcome| (OUTCOME_KEY.into(), outcome.name().into())));
-        metadata.extend(self.leader.map(|leader| (LEADER_KEY.into(), leader)));
-        metadata.extend(
-            self.revision
-                .map(|revision| (REVISION_KEY.into(), revision.to_string())),
-        );
-        let mut details = vec![pack(&pb::ErrorInfo {
-            reason: self.reason.name().into(),
-            domain: DOMAIN.into(),
-            metadata: metadata.into_iter().collect(),
-        })];
-        if let Some(delay) = self.retry_after {
-            let retry_delay = Some(duration_to_proto(delay));
-            details.push(pack(&pb::RetryInfo { retry_delay }));
-        }
-        if !self.violations.is_empty() {
-            let to_proto = |(field, description)| FieldViolation::new(field, description).into();
-            let field_violations = self.violations.into_iter().map(to_proto).collect();
-            details.push(pack(&pb::BadRequest { field_violations }));
-        }
-        if let Some((subject, description)) = self.quota {
-            let violations = vec![QuotaViolation::new(subject, description).into()];
-            details.push(pack(&pb::QuotaFailure { violations }));
-        }
-        if let Some((resource_type, resource_name)) = self.resource {
-            details.push(pack(&pb::ResourceInfo {
-                resource_type,
-                resource_name,
-                ..Default::default()
-            }));
-        }
-        pb::Status {
-            code: self.reason.code().into(),
-            message: self.message,
-            details,
-        }
+        pb::Status::decode(self.into_status().details()).expect("the details are an encoded google.rpc.Status")
     }
 
     /// Decodes the error from a `google.rpc.Status`. Returns `None` in the same cases as [`Self::from_status`].
     #[must_use]
     pub fn from_proto(status: &pb::Status) -> Option<Self> {
-        let info: pb::ErrorInfo = unpack(status)?;
-        if info.domain != DOMAIN {
-            return None;
-        }
-        let mut metadata: BTreeMap<String, String> = info.metadata.into_iter().collect();
-        let violations = unpack::<pb::BadRequest>(status).unwrap_or_default().field_violations;
+        let info = status.get_details_error_info().filter(|info| info.domain == DOMAIN)?;
+        let mut metadata = BTreeMap::from_iter(info.metadata);
+        let outcome = metadata.remove(OUTCOME_KEY);
+        let bad_request = status.get_details_bad_request();
+        let violations = bad_request.into_iter().flat_map(|detail| detail.field_violations);
+        let quota = status.get_details_quota_failure();
+        let quota = quota.and_then(|detail| detail.violations.into_iter().next());
+        let resource = status.get_details_resource_info();
         Some(Self {
             reason: Reason::from_name(&info.reason)?,
             message: status.message.clone(),
-            outcome: metadata
-                .remove(OUTCOME_KEY)
-                .and_then(|name| WriteOutcome::from_name(&name)),
+            outcome: outcome.and_then(|name| WriteOutcome::from_name(&name)),
             leader: metadata.remove(LEADER_KEY),
             revision: metadata.remove(REVISION_KEY).and_then(|number| number.parse().ok()),
             metadata,
-            violations: violations
-                .into_iter()
-                .map(|field| (field.field, field.description))
-                .collect(),
-            retry_after: unpack::<pb::RetryInfo>(status)
-                .and_then(|retry| retry.retry_delay)
-                .and_then(duration_from_proto),
-            quota: unpack::<pb::QuotaFailure>(status)
-                .and_then(|quota| quota.violations.into_iter().next())
-                .map(|violation| (violation.subject, violation.description)),
-            resource: unpack::<pb::ResourceInfo>(status)
-                .map(|resource| (resource.resource_type, resource.resource_name)),
+            violations: violations.map(|field| (field.field, field.description)).collect(),
+            retry_after: retry_delay(status),
+            quota: quota.map(|violation| (violation.subject, violation.description)),
+            resource: resource.map(|resource| (resource.resource_type, resource.resource_name)),
         })
     }
 }
 
-/// A type of detail in a status, identified by the suffix of its type URL.
-trait Detail: prost::Message + Default {
-    const NAME: &'static str;
-}
-
-macro_rules! details {
-    ($($message:ident)*) => {
-        $(impl Detail for pb::$message {
-            const NAME: &'static str = stringify!($message);
-        })*
-    };
-}
-
-details! { ErrorInfo RetryInfo BadRequest QuotaFailure ResourceInfo }
-
-fn pack<D: Detail>(detail: &D) -> prost_types::Any {
-    prost_types::Any {
-        type_url: format!("{TYPE_URL_PREFIX}{}", D::NAME),
-        value: detail.encode_to_vec(),
-    }
-}
-
-fn unpack<D: Detail>(status: &pb::Status) -> Option<D> {
-    let has_type = |any: &&prost_types::Any| any.type_url.strip_prefix(TYPE_URL_PREFIX) == Some(D::NAME);
-    D::decode(status.details.iter().find(has_type)?.value.as_slice()).ok()
+/// Decodes the retry delay and ignores a negative one, which tonic-types would turn into zero.
+fn retry_delay(status: &pb::Status) -> Option<Duration> {
+    let detail = status.details.iter().find(|any| any.type_url == RetryInfo::TYPE_URL)?;
+    duration_from_proto(pb::RetryInfo::decode(detail.value.as_slice()).ok()?.retry_delay?)
 }
 
 #[cfg(test)]

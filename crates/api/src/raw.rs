@@ -1,4 +1,4 @@
-//! Variants of the most frequent responses that contain records, headers and positions as encoded bytes.
+//! Variants of the hot-path responses that carry records, headers and positions as pre-encoded bytes.
 //!
 //! Each record is encoded only once and then sent to all readers. On the wire, a `bytes` field is the same as the
 //! message that was encoded into it. So receivers can decode each type as the message with the same name in
@@ -39,7 +39,7 @@ pub struct UpdateResponse {
     /// The encoded record.
     #[prost(bytes = "bytes", tag = "2")]
     pub instance: Bytes,
-    /// Whether the update changed anything.
+    /// True if the update changed anything.
     #[prost(bool, tag = "3")]
     pub changed: bool,
 }
@@ -90,7 +90,7 @@ pub struct WatchResponse {
     /// The encoded position from which the watch can resume after this message.
     #[prost(bytes = "bytes", tag = "5")]
     pub position: Bytes,
-    /// Whether more messages follow that must be applied atomically with this one.
+    /// True if more messages follow that must be applied atomically with this one.
     #[prost(bool, tag = "6")]
     pub more: bool,
     /// The reason for a new snapshot.

@@ -33,11 +33,9 @@ pub fn timestamp_to_proto(unix_ms: u64) -> prost_types::Timestamp {
 /// Converts a Protobuf timestamp to Unix time in milliseconds. Returns `None` if it is before 1970 or malformed.
 #[must_use]
 pub fn timestamp_from_proto(timestamp: prost_types::Timestamp) -> Option<u64> {
-    let seconds = u64::try_from(timestamp.seconds).ok()?;
-    let nanos = u64::try_from(timestamp.nanos)
-        .ok()
-        .filter(|&nanos| nanos < 1_000_000_000)?;
-    seconds.checked_mul(1_000)?.checked_add(nanos / 1_000_000)
+    let prost_types::Timestamp { seconds, nanos } = timestamp;
+    let since_epoch = duration_from_proto(prost_types::Duration { seconds, nanos })?;
+    since_epoch.as_millis().try_into().ok()
 }
 
 /// Formats a duration for display. Durations under a minute have millisecond precision (`1.5s`). Longer durations show
@@ -48,10 +46,7 @@ pub fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         0 => format!("{ms}ms"),
-        1..60 => {
-            let text = format!("{seconds}.{:03}", duration.subsec_millis());
-            format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
-        }
+        1..60 => duration_to_json(Duration::new(seconds, duration.subsec_millis() * 1_000_000)),
         60..3_600 => format_two_units(seconds / 60, "m", seconds % 60, "s"),
         3_600..86_400 => format_two_units(seconds / 3_600, "h", seconds % 3_600 / 60, "m"),
         _ => format_two_units(seconds / 86_400, "d", seconds % 86_400 / 3_600, "h"),

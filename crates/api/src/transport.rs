@@ -3,7 +3,7 @@
 //! Clients and nodes speak HTTP/2 over any byte stream. A custom [`Connector`] can route connections through a proxy, a
 //! tunnel or a simulated network. This module doesn't choose addresses and never retries.
 
-use std::{fmt, future::Future, io};
+use std::io;
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -19,7 +19,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 type BoxedStream = TokioIo<Box<dyn ByteStream>>;
 
 /// Opens connections to nodes. Cheap to clone. The default connector opens TCP connections with `TCP_NODELAY`.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Connector(Option<BoxCloneSyncService<Uri, BoxedStream, io::Error>>);
 
 impl Connector {
@@ -48,16 +48,6 @@ impl Connector {
             Some(open) => endpoint.connect_with_connector_lazy(open.clone()),
             None => endpoint.connect_lazy(),
         }
-    }
-}
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() {
-            "Connector(custom)"
-        } else {
-            "Connector(TCP)"
-        })
     }
 }
 
