@@ -12,7 +12,7 @@ use crate::{
     retry::{Attempts, Backoff, CallKind, WRITE_RETRY_MAX},
 };
 
-/// The time that the client waits beyond an attempt's deadline. This is only a safeguard: tonic enforces the deadline.
+/// Extra time to wait past an attempt's deadline. This is only a backstop, because tonic enforces the deadline.
 const GRACE_PERIOD: Duration = Duration::from_millis(50);
 
 /// The options of a client.
@@ -20,14 +20,14 @@ const GRACE_PERIOD: Duration = Duration::from_millis(50);
 pub struct Options {
     /// The timeout for a call, including all its attempts.
     pub timeout: Duration,
-    /// The timeout while nodes report that they have no leader or no quorum. It is longer than an election, but
-    /// short enough to report a lasting outage soon.
+    /// The timeout while nodes report that they have no leader or no quorum. It is longer than an election, but short
+    /// enough to report a real outage promptly.
     pub unavailable_timeout: Duration,
-    /// The timeout while no connection to a node succeeds.
+    /// The timeout while all nodes are unreachable.
     pub unreachable_timeout: Duration,
     /// The timeout for opening one connection.
     pub connect_timeout: Duration,
-    /// Whether to start at a random node instead of the first, to balance clients across the cluster.
+    /// If true, starts at a random node instead of the first, to balance clients across the cluster.
     pub spread: bool,
     /// Opens the connections.
     pub connector: Connector,
@@ -133,14 +133,11 @@ impl Client {
             let sent_at = self.now();
             let mut request = Request::new(message.clone());
             request.set_timeout(timeout);
-            let result = match node.channel(&self.options) {
-                Ok(channel) => {
-                    node.await_response(timeout + GRACE_PERIOD, send(channel, request))
-                        .await
-                }
-                Err(error) => Err(error),
+            let attempt = async {
+                let call = send(node.channel(&self.options)?, request);
+                node.await_response(timeout + GRACE_PERIOD, call).await
             };
-            let error = match result {
+            let error = match attempt.await {
                 Ok(response) => {
                     return Ok(TimedResponse {
                         response: response.into_inner(),

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 /// The clock that a client uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Clock {
-    /// The machine's time since boot. It includes the time for which the machine is suspended, so a lease that expired
-    /// meanwhile counts as lost as soon as the machine resumes. Changes of the wall clock don't affect it.
+    /// The machine's time since boot. It keeps running during suspend, so a lease that expired in the meantime is
+    /// reported as lost on resume. Wall-clock changes don't affect it.
     #[default]
     Boot,
     /// The clock of the tokio runtime, for tests and simulations that control the time. It stops while the machine is
@@ -57,7 +57,7 @@ impl Moment {
         }
     }
 
-    /// Returns whether this moment has passed.
+    /// Returns true if this moment has passed.
     #[must_use]
     pub fn has_passed(self) -> bool {
         self.remaining().is_zero()

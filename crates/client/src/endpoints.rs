@@ -120,7 +120,7 @@ fn split_host_port(authority: &str) -> Result<(&str, &str), ErrorVariant> {
     }
 }
 
-/// Returns whether `text` consists of digits. Unlike `u16::from_str`, this rejects a leading `+`.
+/// Returns true if `text` consists of digits. Unlike `u16::from_str`, this rejects a leading `+`.
 fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
 }
@@ -149,7 +149,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// The endpoints of a cluster, in the order in which they are tried. There is at least one, and none occurs twice.
+/// The endpoints of a cluster, in the order in which they are tried. The list is non-empty and deduplicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoints(Vec<Endpoint>);
 

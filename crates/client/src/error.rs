@@ -32,9 +32,9 @@ pub enum ErrorKind {
     ConnectionLost(String),
     /// No response arrived within this duration.
     Timeout(Duration),
-    /// The response lacks the named part, which the API guarantees.
+    /// The response is missing the named part, in violation of the API contract.
     Incomplete(&'static str),
-    /// The page token expired in each of this many attempts to read a whole list.
+    /// Reading a whole list failed this many times because the page token expired.
     PagesExpired(u32),
 }
 
@@ -129,19 +129,19 @@ impl Error {
         self.detail().map_or(self.outcome, |detail| detail.outcome)
     }
 
-    /// Returns whether the cluster is unavailable: no connection, no leader or no quorum.
+    /// Returns true if the cluster is unavailable: no connection, no leader or no quorum.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         self.code() == Code::Unavailable
     }
 
-    /// Returns whether an immediate retry on another node may succeed.
+    /// Returns true if an immediate retry on another node may succeed.
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(self.code(), Code::Unavailable | Code::DeadlineExceeded)
             || matches!(self.reason(), Some(Reason::Overloaded | Reason::TooManyWatches))
     }
 
-    /// Returns whether the request can never succeed, so that a registration or a watch must give up.
+    /// Returns true if the request can never succeed, so that a registration or a watch must give up.
     pub(crate) fn is_permanent(&self) -> bool {
         match self.code() {
             // The format becomes active once all nodes are upgraded.
@@ -151,7 +151,7 @@ impl Error {
         }
     }
 
-    /// Returns whether the server doesn't implement the method, or doesn't allow this client to call it.
+    /// Returns true if the server doesn't implement the method, or doesn't allow this client to call it.
     pub(crate) fn is_method_denied(&self) -> bool {
         matches!(
             self.code(),
@@ -159,7 +159,7 @@ impl Error {
         )
     }
 
-    /// Returns whether this attempt of a write certainly wasn't applied.
+    /// Returns true if this attempt of a write certainly wasn't applied.
     pub(crate) fn is_not_applied(&self) -> bool {
         match &self.kind {
             ErrorKind::Unreachable(_) => true,
@@ -172,7 +172,7 @@ impl Error {
         }
     }
 
-    /// Returns whether the state machine rejected a write.
+    /// Returns true if the state machine rejected a write.
     pub(crate) fn is_rejection(&self) -> bool {
         self.reason().is_some_and(Reason::is_rejection)
     }

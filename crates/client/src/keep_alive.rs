@@ -32,11 +32,11 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const REQUEST_QUEUE_MAX: usize = 2;
 /// The maximum number of unread events. Further ones are dropped, because renewals must not wait for the application.
 const EVENTS_MAX: usize = 64;
-/// A lease counts as lost `MARGIN` plus 1 % of the TTL before it can expire. The 1 % covers clock drift, and `MARGIN`
-/// covers the delay in notifying the application.
+/// The client considers a lease lost `MARGIN` plus 1 % of the TTL before it can expire. The 1 % covers clock drift, and
+/// `MARGIN` covers the delay in notifying the application.
 const MARGIN: Duration = Duration::from_millis(100);
 
-/// Returns the time from which a lease counts as lost if the renewal sent at `sent_at` is the last acknowledged one.
+/// Returns the time at which a lease is considered lost, given the send time of its last acknowledged renewal.
 pub(crate) fn held_until(sent_at: Moment, ttl: Duration) -> Moment {
     sent_at.after(ttl.saturating_sub(ttl / 100 + MARGIN))
 }
@@ -62,7 +62,7 @@ pub(crate) struct LeaseRenewer {
     pub(crate) sent_at: Moment,
     /// The time from `sent_at` until the next renewal.
     pub(crate) renew_after: Duration,
-    /// The number of instances below which the lease counts as gone.
+    /// The lease is treated as gone if it has fewer instances than this.
     pub(crate) min_instances: i32,
 }
 
@@ -163,7 +163,7 @@ impl LeaseRenewer {
         Ok(StopReason::Overdue)
     }
 
-    /// Records the response to a renewal. Returns whether the lease and its instances still exist.
+    /// Records the response to a renewal. Returns true if the lease and its instances still exist.
     fn on_response(&mut self, response: &v1::RenewResponse, sent_at: Moment) -> Result<bool, ErrorKind> {
         let result = response.results.iter().find(|result| result.lease_id == self.lease_id);
         let result = result.ok_or(ErrorKind::Incomplete("the result for the lease"))?;
@@ -201,7 +201,7 @@ impl LeaseRenewer {
     }
 }
 
-/// Returns whether renewing on another node is pointless. Unlike [`Error::is_permanent`], this distrusts most status
+/// Returns true if renewing on another node is pointless. Unlike [`Error::is_permanent`], this distrusts most status
 /// codes without a Roster reason, because a proxy can reset a stream with any code.
 fn stops_renewals(error: &Error) -> bool {
     error.is_method_denied() || (error.reason().is_some() && !error.is_retryable())

@@ -8,7 +8,7 @@
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
 //! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances.
 //!
-//! A view never contains part of a snapshot, and a lease counts as renewed only once a node has acknowledged the
+//! A view never contains part of a snapshot, and a lease is considered renewed only after a node has acknowledged the
 //! renewal. The library uses the API's own messages ([`roster_api::v1`]) as its types.
 
 mod client;

@@ -27,13 +27,10 @@ impl Node {
         if let Some(channel) = self.channel.get() {
             return Ok(channel.clone());
         }
-        match self.endpoint.transport(options.connect_timeout) {
-            Ok(endpoint) => Ok(self
-                .channel
-                .get_or_init(|| options.connector.channel(&endpoint))
-                .clone()),
-            Err(error) => Err(self.error(ErrorKind::Unreachable(error.to_string()))),
-        }
+        let transport = self.endpoint.transport(options.connect_timeout);
+        let transport = transport.map_err(|error| self.error(ErrorKind::Unreachable(error.to_string())))?;
+        let channel = self.channel.get_or_init(|| options.connector.channel(&transport));
+        Ok(channel.clone())
     }
 
     pub(crate) fn error(&self, kind: ErrorKind) -> Error {
@@ -59,7 +56,7 @@ pub(crate) async fn next_message<T>(stream: &mut Streaming<T>) -> Result<T, Stat
     stream.message().await?.ok_or_else(stream_closed)
 }
 
-/// Returns the status for a stream that the node closed without an error. It counts as a lost connection.
+/// Returns the status for a stream that the node closed without an error. It is treated as a lost connection.
 pub(crate) fn stream_closed() -> Status {
     Status::from_error("the node closed the stream".into())
 }

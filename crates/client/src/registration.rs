@@ -77,7 +77,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Starts to register the instance with a dedicated lease, and returns immediately. While the cluster is
+    /// Starts registering the instance with a dedicated lease, and returns immediately. While the cluster is
     /// unavailable, the client keeps trying.
     ///
     /// The instance must have an id. An incarnation of 0 is replaced by the current time. The default TTL is 15 s.
@@ -152,7 +152,7 @@ impl Registration {
         }
     }
 
-    /// Returns whether the instance is certainly registered at this moment.
+    /// Returns true if the instance is certainly registered at this moment.
     #[must_use]
     pub fn is_held(&self) -> bool {
         matches!(self.state(), RegistrationState::Held { .. })

@@ -19,7 +19,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The time limit for retries of a write. The cluster recognizes a `request_id` for 60 s.
 pub(crate) const WRITE_RETRY_MAX: Duration = Duration::from_secs(50);
-/// The minimum time for which the cluster remembers a `request_id`. After that, newer ids may evict it.
+/// The minimum retention of a `request_id` in the deduplication table. After that, newer ids may evict it.
 const DEDUPLICATION_WINDOW_MIN: Duration = Duration::from_secs(10);
 /// The minimum time for an attempt. If less is left, the call fails without another attempt.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
@@ -156,7 +156,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// Adds a write's outcome to the error. The outcome is unknown if any attempt may have been applied, unless the
-    /// state machine rejected the write: a rejection covers all attempts while the `request_id` is remembered.
+    /// state machine rejected the write: a rejection covers all attempts within the deduplication window.
     pub(crate) fn final_error(&self, error: Error, now: Instant) -> Error {
         let covers_all_attempts = error.is_rejection() && now - self.started_at <= DEDUPLICATION_WINDOW_MIN;
         match self.kind {

@@ -48,15 +48,87 @@ macro_rules! write_rpc {
     }};
 }
 
-impl Client {
+/// Defines methods that send the caller's request unchanged, apart from the `request_id` of a write.
+macro_rules! unary_methods {
+    ($($(#[$doc:meta])* fn $name:ident($input:ident) -> $output:ident = $send:ident($stub:ident::$rpc:ident);)*) => {
+        impl Client {$(
+            $(#[$doc])*
+            pub async fn $name(&self, request: v1::$input) -> Result<v1::$output, Error> {
+                $send!(self, $stub::$rpc, request)
+            }
+        )*}
+    };
+}
+
+unary_methods! {
     /// Registers an instance.
     ///
     /// After retries, the response describes the first attempt that was applied. If they took longer than the TTL, the
     /// instance may already have expired. [`Registration`](crate::Registration) handles this case.
-    pub async fn register(&self, request: v1::RegisterRequest) -> Result<v1::RegisterResponse, Error> {
-        write_rpc!(self, RegistryClient::register, request)
-    }
+    fn register(RegisterRequest) -> RegisterResponse = write_rpc(RegistryClient::register);
+    /// Atomically registers up to 1,000 instances, which share one lease or are permanent.
+    fn batch_register(BatchRegisterRequest) -> BatchRegisterResponse = write_rpc(RegistryClient::batch_register);
+    /// Changes some fields of an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
+    fn update(UpdateRequest) -> UpdateResponse = write_rpc(RegistryClient::update);
+    /// Removes an instance. Succeeds even if the instance doesn't exist.
+    fn deregister(DeregisterRequest) -> DeregisterResponse = write_rpc(RegistryClient::deregister);
+    /// Reads an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
+    fn get(GetRequest) -> GetResponse = read_rpc(RegistryClient::get);
+    /// Reads one page of instances. Fails with `PAGE_EXPIRED` if the page token is too old.
+    fn list(ListRequest) -> ListResponse = read_rpc(RegistryClient::list);
+    /// Reads one page of services.
+    fn list_services(ListServicesRequest) -> ListServicesResponse = read_rpc(RegistryClient::list_services);
+    /// Reads one page of namespaces.
+    fn list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse = read_rpc(RegistryClient::list_namespaces);
+    /// Reads one page of leases.
+    fn list_leases(ListLeasesRequest) -> ListLeasesResponse = read_rpc(LeasesClient::list_leases);
+    /// Reads a lease and one page of its instance keys. Fails with `LEASE_NOT_FOUND` if the lease doesn't exist.
+    fn lease(GetLeaseRequest) -> GetLeaseResponse = read_rpc(LeasesClient::get_lease);
+    /// Grants a lease.
+    fn grant_lease(GrantLeaseRequest) -> GrantLeaseResponse = write_rpc(LeasesClient::grant_lease);
+}
 
+/// Defines methods that call `$read_page` for each page of a list and concatenate the field `$items`.
+macro_rules! paginated_methods {
+    ($($(#[$doc:meta])* fn $name:ident($input:ident) -> $output:ident = $read_page:ident.$items:ident;)*) => {
+        impl Client {$(
+            $(#[$doc])*
+            pub async fn $name(&self, request: v1::$input) -> Result<v1::$output, Error> {
+                for _ in 0..LIST_ATTEMPTS_MAX {
+                    let mut response = self.$read_page(request.clone()).await?;
+                    for _ in 0..PAGES_MAX {
+                        if response.next_page_token.is_empty() {
+                            return Ok(response);
+                        }
+                        let page_token = response.next_page_token;
+                        let page = match self.$read_page(v1::$input { page_token, ..request.clone() }).await {
+                            Err(error) if error.reason() == Some(Reason::PageExpired) => break,
+                            result => result?,
+                        };
+                        response.$items.extend(page.$items);
+                        response.next_page_token = page.next_page_token;
+                    }
+                }
+                Err(self.nodes.current().error(ErrorKind::PagesExpired(LIST_ATTEMPTS_MAX)))
+            }
+        )*}
+    };
+}
+
+paginated_methods! {
+    /// Reads all pages at one revision, and returns them as one response. Restarts if a page token expires.
+    fn list_all(ListRequest) -> ListResponse = list.instances;
+    /// Reads all services. See [`Client::list_all`].
+    fn list_all_services(ListServicesRequest) -> ListServicesResponse = list_services.services;
+    /// Reads all namespaces. See [`Client::list_all`].
+    fn list_all_namespaces(ListNamespacesRequest) -> ListNamespacesResponse = list_namespaces.namespaces;
+    /// Reads all leases. See [`Client::list_all`].
+    fn list_all_leases(ListLeasesRequest) -> ListLeasesResponse = list_leases.leases;
+    /// Reads a lease and all its instance keys. See [`Client::list_all`].
+    fn lease_with_all_keys(GetLeaseRequest) -> GetLeaseResponse = lease.instances;
+}
+
+impl Client {
     /// Like [`Client::register`], but also returns the send time. The request must have a `request_id`.
     pub(crate) async fn register_timed(
         &self,
@@ -64,87 +136,6 @@ impl Client {
     ) -> Result<TimedResponse<v1::RegisterResponse>, Error> {
         self.call(CallKind::Write, request, stub!(RegistryClient::register))
             .await
-    }
-
-    /// Atomically registers up to 1,000 instances, which share one lease or are permanent.
-    pub async fn batch_register(&self, request: v1::BatchRegisterRequest) -> Result<v1::BatchRegisterResponse, Error> {
-        write_rpc!(self, RegistryClient::batch_register, request)
-    }
-
-    /// Changes some fields of an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
-    pub async fn update(&self, request: v1::UpdateRequest) -> Result<v1::UpdateResponse, Error> {
-        write_rpc!(self, RegistryClient::update, request)
-    }
-
-    /// Removes an instance. Succeeds even if the instance doesn't exist.
-    pub async fn deregister(&self, request: v1::DeregisterRequest) -> Result<v1::DeregisterResponse, Error> {
-        write_rpc!(self, RegistryClient::deregister, request)
-    }
-
-    /// Reads an instance. Fails with `INSTANCE_NOT_FOUND` if the instance doesn't exist.
-    pub async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
-        read_rpc!(self, RegistryClient::get, request)
-    }
-
-    /// Reads one page of instances. Fails with `PAGE_EXPIRED` if the page token is too old.
-    pub async fn list(&self, request: v1::ListRequest) -> Result<v1::ListResponse, Error> {
-        read_rpc!(self, RegistryClient::list, request)
-    }
-
-    /// Reads all pages at one revision, and returns them as one response. Restarts if a page token expires.
-    pub async fn list_all(&self, request: v1::ListRequest) -> Result<v1::ListResponse, Error> {
-        self.read_all_pages(request, Self::list).await
-    }
-
-    /// Reads one page of services.
-    pub async fn list_services(&self, request: v1::ListServicesRequest) -> Result<v1::ListServicesResponse, Error> {
-        read_rpc!(self, RegistryClient::list_services, request)
-    }
-
-    /// Reads all services. See [`Client::list_all`].
-    pub async fn list_all_services(&self, request: v1::ListServicesRequest) -> Result<v1::ListServicesResponse, Error> {
-        self.read_all_pages(request, Self::list_services).await
-    }
-
-    /// Reads one page of namespaces.
-    pub async fn list_namespaces(
-        &self,
-        request: v1::ListNamespacesRequest,
-    ) -> Result<v1::ListNamespacesResponse, Error> {
-        read_rpc!(self, RegistryClient::list_namespaces, request)
-    }
-
-    /// Reads all namespaces. See [`Client::list_all`].
-    pub async fn list_all_namespaces(
-        &self,
-        request: v1::ListNamespacesRequest,
-    ) -> Result<v1::ListNamespacesResponse, Error> {
-        self.read_all_pages(request, Self::list_namespaces).await
-    }
-
-    /// Reads one page of leases.
-    pub async fn list_leases(&self, request: v1::ListLeasesRequest) -> Result<v1::ListLeasesResponse, Error> {
-        read_rpc!(self, LeasesClient::list_leases, request)
-    }
-
-    /// Reads all leases. See [`Client::list_all`].
-    pub async fn list_all_leases(&self, request: v1::ListLeasesRequest) -> Result<v1::ListLeasesResponse, Error> {
-        self.read_all_pages(request, Self::list_leases).await
-    }
-
-    /// Reads a lease and one page of its instance keys. Fails with `LEASE_NOT_FOUND` if the lease doesn't exist.
-    pub async fn lease(&self, request: v1::GetLeaseRequest) -> Result<v1::GetLeaseResponse, Error> {
-        read_rpc!(self, LeasesClient::get_lease, request)
-    }
-
-    /// Reads a lease and all its instance keys. See [`Client::list_all`].
-    pub async fn lease_with_all_keys(&self, request: v1::GetLeaseRequest) -> Result<v1::GetLeaseResponse, Error> {
-        self.read_all_pages(request, Self::lease).await
-    }
-
-    /// Grants a lease.
-    pub async fn grant_lease(&self, request: v1::GrantLeaseRequest) -> Result<v1::GrantLeaseResponse, Error> {
-        write_rpc!(self, LeasesClient::grant_lease, request)
     }
 
     /// Revokes a lease and removes its instances. Succeeds even if the lease doesn't exist.
@@ -222,91 +213,5 @@ impl Client {
             service: service.into(),
         };
         read_rpc!(self, HealthClient::check, request)
-    }
-
-    async fn read_all_pages<P: Page>(
-        &self,
-        request: P::Request,
-        read_page: impl AsyncFn(&Self, P::Request) -> Result<P, Error>,
-    ) -> Result<P, Error> {
-        for _ in 0..LIST_ATTEMPTS_MAX {
-            let mut response = read_page(self, request.clone()).await?;
-            for _ in 0..PAGES_MAX {
-                let Some(next_request) = response.next_request(&request) else {
-                    return Ok(response);
-                };
-                match read_page(self, next_request).await {
-                    Ok(page) => response.append(page),
-                    Err(error) if error.reason() == Some(Reason::PageExpired) => break,
-                    Err(error) => return Err(error),
-                }
-            }
-        }
-        Err(self.nodes.current().error(ErrorKind::PagesExpired(LIST_ATTEMPTS_MAX)))
-    }
-}
-
-/// A response with one page of a list.
-trait Page {
-    type Request: Clone;
-
-    /// Returns the request for the next page, or `None` if this is the last page.
-    fn next_request(&self, request: &Self::Request) -> Option<Self::Request>;
-    fn append(&mut self, next: Self);
-}
-
-macro_rules! impl_page {
-    ($request:ident, $response:ident, $items:ident) => {
-        impl Page for v1::$response {
-            type Request = v1::$request;
-
-            fn next_request(&self, request: &v1::$request) -> Option<v1::$request> {
-                (!self.next_page_token.is_empty()).then(|| v1::$request {
-                    page_token: self.next_page_token.clone(),
-                    ..request.clone()
-                })
-            }
-
-            fn append(&mut self, next: Self) {
-                self.$items.extend(next.$items);
-                self.next_page_token = next.next_page_token;
-            }
-        }
-    };
-}
-
-impl_page!(ListRequest, ListResponse, instances);
-impl_page!(ListServicesRequest, ListServicesResponse, services);
-impl_page!(ListNamespacesRequest, ListNamespacesResponse, namespaces);
-impl_page!(GetLeaseRequest, GetLeaseResponse, instances);
-impl_page!(ListLeasesRequest, ListLeasesResponse, leases);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn instance(id: &str) -> v1::Instance {
-        v1::Instance {
-            key: Some(v1::InstanceKey {
-                id: id.into(),
-                ..Default::default()
-            }),
-            ..Default::default()
-        }
-    }
-
-    #[test]
-    fn pages_join_in_order_and_keep_the_last_token() {
-        let page = |id: &str, token: &str| v1::ListResponse {
-            instances: vec![instance(id)],
-            next_page_token: token.into(),
-            ..Default::default()
-        };
-        let mut response = page("1", "a");
-        let request = v1::ListRequest::default();
-        assert_eq!(response.next_request(&request).unwrap().page_token, "a");
-        response.append(page("2", ""));
-        assert_eq!(response.instances, vec![instance("1"), instance("2")]);
-        assert_eq!(response.next_request(&request), None);
     }
 }

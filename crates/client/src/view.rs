@@ -31,7 +31,7 @@ impl View {
         self.instances.len()
     }
 
-    /// Returns whether there are no instances.
+    /// Returns true if there are no instances.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.instances.is_empty()

@@ -25,8 +25,8 @@ const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(2);
 const MISSED_INTERVALS_MAX: u32 = 4;
 /// The minimum timeout for the first message. It allows a lagging node to reach the requested position.
 const FIRST_MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
-/// The time for which a stream must work before the backoff is reset. Resetting it after one message would cause a
-/// busy loop if nodes accept the watch and then close it.
+/// A stream must stay up this long before the backoff is reset. Resetting it after one message would cause a busy loop
+/// if nodes accept the watch and then close it.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The maximum backoff after all nodes have failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
@@ -64,13 +64,6 @@ pub enum WatchEvent {
     Resumed(Endpoint),
 }
 
-#[derive(Debug)]
-struct Stream {
-    messages: Streaming<v1::WatchResponse>,
-    /// The time from which the stream counts as stable, or `None` before its first message.
-    stable_at: Option<Moment>,
-}
-
 /// A watch of the instances that match a selector.
 #[derive(Debug)]
 pub struct Watcher {
@@ -84,7 +77,9 @@ pub struct Watcher {
     pending_message: Option<v1::WatchResponse>,
     /// The node of the current or most recent stream.
     node: Arc<Node>,
-    stream: Option<Stream>,
+    stream: Option<Streaming<v1::WatchResponse>>,
+    /// The time at which the stream is considered stable, or `None` before its first message.
+    stable_at: Option<Moment>,
     is_interrupted: bool,
     backoff: Backoff,
     retry_at: Option<Moment>,
@@ -104,6 +99,7 @@ impl Watcher {
             buffer: Vec::new(),
             pending_message: None,
             stream: None,
+            stable_at: None,
             is_interrupted: false,
             retry_at: None,
         }
@@ -171,7 +167,7 @@ impl Watcher {
     /// Waits for the next message. Opens a stream if there is none.
     async fn receive(&mut self) -> Result<v1::WatchResponse, Error> {
         let mut timeout = self.progress_timeout();
-        if self.stable_at().is_none() {
+        if self.stable_at.is_none() {
             timeout = timeout.max(FIRST_MESSAGE_TIMEOUT_MIN);
         }
         let stream = match &mut self.stream {
@@ -181,17 +177,12 @@ impl Watcher {
                 self.stream.insert(stream)
             }
         };
-        let message = self
-            .node
-            .await_response(timeout, next_message(&mut stream.messages))
-            .await?;
-        stream
-            .stable_at
-            .get_or_insert_with(|| self.client.now().after(STABLE_AFTER));
+        let message = self.node.await_response(timeout, next_message(stream)).await?;
+        self.stable_at = self.stable_at.or_else(|| Some(self.client.now().after(STABLE_AFTER)));
         Ok(message)
     }
 
-    async fn open(&mut self, timeout: Duration) -> Result<Stream, Error> {
+    async fn open(&mut self, timeout: Duration) -> Result<Streaming<v1::WatchResponse>, Error> {
         if let Some(retry_at) = self.retry_at {
             tokio::time::sleep(retry_at.remaining()).await;
         }
@@ -202,10 +193,7 @@ impl Watcher {
         }
         let mut stub = RegistryClient::new(self.node.channel(&self.client.options)?);
         let response = self.node.await_response(timeout, stub.watch(request)).await?;
-        Ok(Stream {
-            messages: response.into_inner(),
-            stable_at: None,
-        })
+        Ok(response.into_inner())
     }
 
     /// Buffers a message. If the message completes a step, applies the step to the view and returns it.
@@ -236,7 +224,7 @@ impl Watcher {
 
     /// Fails over to the next node, or returns the error if it is permanent.
     fn fail_over(&mut self, error: Error) -> Result<WatchEvent, Error> {
-        if self.stable_at().is_some_and(Moment::has_passed) {
+        if self.stable_at.take().is_some_and(Moment::has_passed) {
             self.backoff = self.client.backoff(BACKOFF_MAX);
         }
         self.stream = None;
@@ -250,11 +238,7 @@ impl Watcher {
         Ok(WatchEvent::Interrupted(error))
     }
 
-    fn stable_at(&self) -> Option<Moment> {
-        self.stream.as_ref()?.stable_at
-    }
-
-    /// Returns the time without a message after which the watcher fails over.
+    /// Returns the stream's idle timeout.
     fn progress_timeout(&self) -> Duration {
         self.request
             .progress_interval
