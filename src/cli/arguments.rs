@@ -6,8 +6,6 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use roster_client::{DEFAULT_ENDPOINTS, Endpoints};
 use tokio::runtime::{Builder, Runtime};
 
-#[cfg(feature = "server")]
-use super::server::{DevArgs, ServerArgs};
 use super::{
     bench,
     cluster::ClusterCommand,
@@ -94,9 +92,9 @@ pub(super) struct Arguments {
 #[derive(Subcommand, Debug)]
 enum Command {
     #[cfg(feature = "server")]
-    Server(Box<ServerArgs>),
+    Server(Box<crate::server::ServerOptions>),
     #[cfg(feature = "server")]
-    Dev(DevArgs),
+    Dev(crate::server::DevOptions),
     Register(Box<RegisterArgs>),
     Run(Box<RunArgs>),
     Deregister(DeregisterArgs),
@@ -145,9 +143,9 @@ impl Command {
     fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
         match self {
             #[cfg(feature = "server")]
-            Self::Server(args) => args.run(&mut session.output),
+            Self::Server(options) => super::server::run(*options, &mut session.output),
             #[cfg(feature = "server")]
-            Self::Dev(args) => args.run(&mut session.output),
+            Self::Dev(options) => super::server::run_dev(&options, &mut session.output),
             Self::Completion(args) => args.run(&mut session.output),
             Self::Run(args) => return block_on(args.run(session)),
             Self::Register(args) => block_on(args.run(session)),

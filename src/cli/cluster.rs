@@ -48,16 +48,13 @@ impl ClusterCommand {
 
 async fn members(session: &mut Session) -> Result<(), Failure> {
     let response = session.client.members().await?;
-    if session.output.is_json() {
-        return session.output.message("ListMembersResponse", &response);
-    }
     let table = Table::new(&response.members)
         .column("NODE", |member| &member.name)
         .column("ID", |member| member.member_id)
         .column("ROLE", |member| member.role().as_str_name().to_ascii_lowercase())
         .column("CLIENT", |member| &member.client_address)
         .column("PEER", |member| &member.peer_address);
-    session.output.lines(table.lines())
+    session.output.response(&response, || table.lines())
 }
 
 /// The status of one node, or the error if it can't be reached.
@@ -91,12 +88,8 @@ async fn status(session: &mut Session) -> Result<(), Failure> {
 /// Requests the status from all endpoints, and then from the remaining members.
 async fn query_all(client: &Client) -> Vec<NodeResult> {
     let (endpoints, options) = (client.endpoints().as_slice(), client.options());
-    let mut nodes = join_all(
-        endpoints
-            .iter()
-            .map(|endpoint| query(options, endpoint.to_string(), None)),
-    )
-    .await;
+    let addresses = endpoints.iter().map(Endpoint::to_string);
+    let mut nodes = join_all(addresses.map(|address| query(options, address, None))).await;
     let members = list_members(client, &nodes).await;
     for node in nodes.iter_mut().filter(|node| node.result.is_err()) {
         if let Some(member) = members.iter().find(|member| member.client_address == node.address) {
@@ -188,7 +181,7 @@ fn to_json(node: &NodeResult) -> Result<String, Failure> {
     if node.result.is_err() {
         status.header.get_or_insert_default().node.clone_from(&node.name);
     }
-    let mut json = serde_json::to_value(Json::new("GetNodeStatusResponse", &status))?;
+    let mut json = serde_json::to_value(Json::new(&status))?;
     json["address"] = node.address.clone().into();
     json["error"] = serde_json::to_value(node.result.as_ref().err().map(ErrorObject::from_call))?;
     Ok(json.to_string())

@@ -21,7 +21,7 @@ pub(super) fn or_dash(duration: Option<prost_types::Duration>) -> String {
 }
 
 /// Formats the time since a wall-clock timestamp, or returns `-` if there is none. A timestamp in the future, from a
-/// clock that is ahead, counts as now.
+/// clock that is ahead, has an age of zero.
 pub(super) fn since(timestamp: Option<prost_types::Timestamp>, now: SystemTime) -> String {
     match timestamp.map(SystemTime::try_from) {
         Some(Ok(time)) => age(now.duration_since(time).unwrap_or_default()),

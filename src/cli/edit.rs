@@ -62,17 +62,15 @@ impl DeregisterArgs {
             ..Default::default()
         };
         let response = session.client.deregister(request).await?;
-        if session.output.is_json() {
-            return session.output.message("DeregisterResponse", &response);
-        }
         let key = instance::format_key(&key);
-        session.output.line(&if response.existed {
+        let line = if response.existed {
             format!("deregistered {key}")
         } else if let Some(lease) = self.lease {
             format!("{key} was not registered with lease {lease}")
         } else {
             format!("{key} was not registered")
-        })
+        };
+        session.output.response(&response, || [line])
     }
 }
 
@@ -114,16 +112,14 @@ impl UpdateArgs {
         let key = self.target.key(session, "update")?;
         let request = self.request(key.clone())?;
         let response = session.client.update(request).await?;
-        if session.output.is_json() {
-            return session.output.message("UpdateResponse", &response);
-        }
-        let revision = response.instance.unwrap_or_default().mod_revision;
+        let revision = response.instance.as_ref().map_or(0, |record| record.mod_revision);
         let key = instance::format_key(&key);
-        session.output.line(&if response.changed {
+        let line = if response.changed {
             format!("updated {key} (revision {revision})")
         } else {
             format!("{key} is unchanged (revision {revision})")
-        })
+        };
+        session.output.response(&response, || [line])
     }
 
     fn request(self, key: v1::InstanceKey) -> Result<v1::UpdateRequest, Failure> {
@@ -189,11 +185,8 @@ impl GetArgs {
             read: Some(self.read.options()?),
         };
         let response = session.client.get(request).await?;
-        if session.output.is_json() {
-            return session.output.message("GetResponse", &response);
-        }
         let wide = session.output.is_wide();
-        let table = instance::table(response.instance.as_slice(), true, wide, SystemTime::now());
-        session.output.read_result(table.lines(), response.header)
+        let render = || instance::table(response.instance.as_slice(), true, wide, SystemTime::now()).lines();
+        session.output.read_result(&response, response.header.as_ref(), render)
     }
 }

@@ -1,6 +1,6 @@
 //! The errors of commands, with their exit codes, messages and JSON objects.
 
-use std::{collections::BTreeMap, io};
+use std::io;
 
 use roster_api::{
     error::{Reason, WriteOutcome},
@@ -8,6 +8,7 @@ use roster_api::{
 };
 use roster_client::{Error, ErrorKind, code_name};
 use serde::Serialize;
+use serde_json::{Value, json};
 use tonic::Code;
 
 /// The fatal error of a command.
@@ -73,7 +74,7 @@ impl Failure {
             reason: None,
             message: self.line(),
             outcome: matches!(self, Self::OutcomeUnknown(_)).then_some(WriteOutcome::Unknown.name()),
-            details: Details::default(),
+            details: details(None),
         }
     }
 }
@@ -147,72 +148,43 @@ fn advice(error: &Error) -> Option<&'static str> {
 
 /// An error in JSON output. Every field is present, and `null` if it has no value.
 #[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
 pub(super) struct ErrorObject {
     code: &'static str,
     reason: Option<&'static str>,
     message: String,
     outcome: Option<&'static str>,
-    details: Details,
-}
-
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Details {
-    endpoint: Option<String>,
-    leader: Option<String>,
-    /// A string, like all 64-bit numbers in the API's JSON.
-    revision: Option<String>,
-    metadata: BTreeMap<String, String>,
-    field_violations: Vec<FieldViolation>,
-    retry_after: Option<String>,
-    quota: Option<Quota>,
-    resource: Option<Resource>,
-}
-
-#[derive(Debug, Serialize)]
-struct FieldViolation {
-    field: String,
-    description: String,
-}
-
-#[derive(Debug, Serialize)]
-struct Quota {
-    subject: String,
-    description: String,
-}
-
-#[derive(Debug, Serialize)]
-struct Resource {
-    r#type: String,
-    name: String,
+    details: Value,
 }
 
 impl ErrorObject {
     pub(super) fn from_call(error: &Error) -> Self {
-        let mut details = Details::default();
-        let mut message = error.to_string();
-        if let Some(detail) = error.detail().cloned() {
-            let violation = |(field, description)| FieldViolation { field, description };
-            let quota = |(subject, description)| Quota { subject, description };
-            message = detail.message;
-            details.leader = detail.leader;
-            details.revision = detail.revision.map(|revision| revision.to_string());
-            details.metadata = detail.metadata;
-            details.field_violations = detail.violations.into_iter().map(violation).collect();
-            details.retry_after = detail.retry_after.map(duration_to_json);
-            details.quota = detail.quota.map(quota);
-            details.resource = detail.resource.map(|(r#type, name)| Resource { r#type, name });
-        }
-        details.endpoint = Some(error.endpoint.clone());
+        let message = error.detail().map(|detail| detail.message.clone());
         Self {
             code: code_name(error.code()),
             reason: error.reason().map(Reason::name),
-            message,
+            message: message.unwrap_or_else(|| error.to_string()),
             outcome: error.outcome().map(WriteOutcome::name),
-            details,
+            details: details(Some(error)),
         }
     }
+}
+
+fn details(error: Option<&Error>) -> Value {
+    let api = error.and_then(Error::detail);
+    let violation = |(field, description): &(String, String)| json!({ "field": field, "description": description });
+    let quota = |(subject, description)| json!({ "subject": subject, "description": description });
+    let resource = |(kind, name)| json!({ "type": kind, "name": name });
+    json!({
+        "endpoint": error.map(|error| &error.endpoint),
+        "leader": api.and_then(|api| api.leader.as_ref()),
+        // A string, like all 64-bit numbers in the API's JSON.
+        "revision": api.and_then(|api| api.revision).map(|revision| revision.to_string()),
+        "metadata": api.map(|api| api.metadata.clone()).unwrap_or_default(),
+        "fieldViolations": api.iter().flat_map(|api| &api.violations).map(violation).collect::<Value>(),
+        "retryAfter": api.and_then(|api| api.retry_after).map(duration_to_json),
+        "quota": api.and_then(|api| api.quota.clone()).map(quota),
+        "resource": api.and_then(|api| api.resource.clone()).map(resource),
+    })
 }
 
 #[cfg(test)]

@@ -134,7 +134,7 @@ pub(super) fn endpoint(instance: &v1::Instance) -> String {
     }
 }
 
-/// Returns the status for a table. An unknown status, from a newer release, counts as DOWN.
+/// Returns the status for a table. An unknown status from a newer release is shown as DOWN.
 pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
     match instance.status() {
         v1::instance::Status::Unspecified => v1::instance::Status::Down.as_str_name(),

@@ -17,11 +17,10 @@ static POOL: LazyLock<DescriptorPool> =
 pub(super) struct Json<'a>(Cow<'a, Value>, Kind);
 
 impl Json<'_> {
-    /// Wraps a message. `name` is its name in `roster.v1`.
-    pub(super) fn new(name: &str, message: &impl prost::Message) -> Self {
-        let descriptor = POOL.get_message_by_name(&format!("roster.v1.{name}"));
+    pub(super) fn new<M: prost::Name>(message: &M) -> Self {
+        let descriptor = POOL.get_message_by_name(&M::full_name());
         let mut dynamic = DynamicMessage::new(descriptor.expect("the API defines the message"));
-        dynamic.transcode_from(message).expect("the name matches the type");
+        dynamic.transcode_from(message).expect("the descriptor matches");
         let kind = Kind::Message(dynamic.descriptor());
         Self(Cow::Owned(Value::Message(dynamic)), kind)
     }
@@ -75,12 +74,12 @@ mod tests {
 
     #[test]
     fn every_field_is_present() {
-        let json = serde_json::to_string(&Json::new("RegisterResponse", &v1::RegisterResponse::default())).unwrap();
+        let json = serde_json::to_string(&Json::new(&v1::RegisterResponse::default())).unwrap();
         assert_eq!(
             json,
             r#"{"header":null,"instance":null,"outcome":"OUTCOME_UNSPECIFIED","renewAfter":null}"#
         );
-        let json = serde_json::to_string(&Json::new("Header", &v1::Header::default())).unwrap();
+        let json = serde_json::to_string(&Json::new(&v1::Header::default())).unwrap();
         assert_eq!(
             json,
             r#"{"clusterId":"","node":"","term":"0","revision":"0","stale":false,"age":null,"leader":""}"#
@@ -101,14 +100,14 @@ mod tests {
             tags: vec!["x".into()],
             ..Default::default()
         };
-        let json = serde_json::to_value(Json::new("Instance", &instance)).unwrap();
+        let json = serde_json::to_value(Json::new(&instance)).unwrap();
         assert_eq!(json["weight"], 0);
         assert_eq!(json["status"], "DRAINING");
         assert_eq!(json["incarnation"], "9007199254740993");
         assert_eq!(json["ttl"], "1.500s");
         assert_eq!(json["tags"][0], "x");
         assert_eq!(json["registeredAt"], serde_json::Value::Null);
-        let line = serde_json::to_string(&Json::new("Instance", &instance)).unwrap();
+        let line = serde_json::to_string(&Json::new(&instance)).unwrap();
         assert!(line.contains(r#""metadata":{"a":"1","b":"2"}"#), "{line}");
     }
 }

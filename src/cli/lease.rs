@@ -59,10 +59,7 @@ Examples:
     },
     /// Lists leases
     #[command(after_help = "Examples:\n  roster lease list")]
-    List {
-        #[command(flatten)]
-        read: ReadArgs,
-    },
+    List(ReadArgs),
     /// Shows a lease and its instances
     #[command(after_help = "Examples:\n  roster lease show 17")]
     Show {
@@ -81,7 +78,7 @@ impl LeaseCommand {
             Self::Renew { ids } => renew(session, ids).await,
             Self::KeepAlive { id } => keep_alive(session, id).await,
             Self::Revoke { id } => revoke(session, id).await,
-            Self::List { read } => list(session, &read).await,
+            Self::List(read) => list(session, &read).await,
             Self::Show { id, read } => show(session, id, &read).await,
         }
     }
@@ -94,12 +91,10 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
         ..Default::default()
     };
     let response = session.client.grant_lease(request).await?;
-    if session.output.is_json() {
-        return session.output.message("GrantLeaseResponse", &response);
-    }
     let lease = response.lease.unwrap_or_default();
     let (id, ttl) = (lease.lease_id, durations::or_dash(lease.ttl));
-    session.output.line(&format!("granted lease {id} (ttl {ttl})"))?;
+    let line = format!("granted lease {id} (ttl {ttl})");
+    session.output.response(&response, || [line])?;
     session.output.note(&format!(
         "the lease expires in {ttl} unless it is renewed, for example with `roster lease keep-alive {id}`"
     ));
@@ -108,11 +103,8 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
 
 async fn renew(session: &mut Session, ids: Vec<i64>) -> Result<(), Failure> {
     let response = session.client.renew(ids).await?;
-    if session.output.is_json() {
-        session.output.message("RenewResponse", &response)?;
-    } else {
-        session.output.lines(renewal_table(&response).lines())?;
-    }
+    let table = renewal_table(&response);
+    session.output.response(&response, || table.lines())?;
     check_renewed(&response)
 }
 
@@ -165,12 +157,8 @@ async fn keep_alive(session: &mut Session, id: i64) -> Result<(), Failure> {
         match event {
             KeepAliveEvent::Renewed { response, .. } => {
                 is_failing_over = false;
-                if output.is_json() {
-                    output.message("RenewResponse", &response)?;
-                } else {
-                    let instances = response.results.first().map_or(0, |result| result.instances);
-                    output.line(&format!("renewed lease {id} (instances {instances})"))?;
-                }
+                let instances = response.results.first().map_or(0, |result| result.instances);
+                output.response(&response, || [format!("renewed lease {id} (instances {instances})")])?;
                 output.flush()?;
             }
             KeepAliveEvent::NodeFailed(error) => {
@@ -187,14 +175,12 @@ async fn keep_alive(session: &mut Session, id: i64) -> Result<(), Failure> {
 
 async fn revoke(session: &mut Session, id: i64) -> Result<(), Failure> {
     let response = session.client.revoke_lease(id).await?;
-    if session.output.is_json() {
-        return session.output.message("RevokeLeaseResponse", &response);
-    }
-    session.output.line(&if response.existed {
+    let line = if response.existed {
         format!("revoked lease {id} (instances removed: {})", response.removed)
     } else {
         format!("lease {id} did not exist")
-    })
+    };
+    session.output.response(&response, || [line])
 }
 
 async fn list(session: &mut Session, read: &ReadArgs) -> Result<(), Failure> {
@@ -203,11 +189,8 @@ async fn list(session: &mut Session, read: &ReadArgs) -> Result<(), Failure> {
         ..Default::default()
     };
     let response = session.client.list_all_leases(request).await?;
-    if session.output.is_json() {
-        return session.output.message("ListLeasesResponse", &response);
-    }
-    let lines = lease_table(&response.leases).lines();
-    session.output.read_result(lines, response.header)
+    let render = || lease_table(&response.leases).lines();
+    session.output.read_result(&response, response.header.as_ref(), render)
 }
 
 async fn show(session: &mut Session, lease_id: i64, read: &ReadArgs) -> Result<(), Failure> {
@@ -217,12 +200,11 @@ async fn show(session: &mut Session, lease_id: i64, read: &ReadArgs) -> Result<(
         ..Default::default()
     };
     let response = session.client.lease_with_all_keys(request).await?;
-    if session.output.is_json() {
-        return session.output.message("GetLeaseResponse", &response);
-    }
-    let mut lines = lease_table(response.lease.as_slice()).lines();
-    lines.extend(response.instances.iter().map(|key| format!("  {}", format_key(key))));
-    session.output.read_result(lines, response.header)
+    session.output.read_result(&response, response.header.as_ref(), || {
+        let mut lines = lease_table(response.lease.as_slice()).lines();
+        lines.extend(response.instances.iter().map(|key| format!("  {}", format_key(key))));
+        lines
+    })
 }
 
 fn lease_table(leases: &[v1::Lease]) -> Table<'_, v1::Lease> {

@@ -44,11 +44,8 @@ impl ListArgs {
                 header.cluster_id
             )));
         }
-        if session.output.is_json() {
-            return session.output.message("ListResponse", &response);
-        }
         let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
-        let table = instance::table(&response.instances, with_namespace, wide, SystemTime::now());
-        session.output.read_result(table.lines(), response.header)
+        let render = || instance::table(&response.instances, with_namespace, wide, SystemTime::now()).lines();
+        session.output.read_result(&response, response.header.as_ref(), render)
     }
 }

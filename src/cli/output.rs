@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use prost::Name;
 use roster_api::v1;
 use roster_client::Error;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -76,20 +77,36 @@ impl Output {
         lines.into_iter().try_for_each(|line| self.line(&line))
     }
 
-    /// Writes an API message as one line of JSON. `name` is the message's name in `roster.v1`.
-    pub(super) fn message(&mut self, name: &str, message: &impl prost::Message) -> Result<(), Failure> {
-        self.line(&serde_json::to_string(&Json::new(name, message))?)
+    /// Writes an API message as one line of JSON.
+    pub(super) fn message(&mut self, message: &impl Name) -> Result<(), Failure> {
+        self.line(&serde_json::to_string(&Json::new(message))?)
     }
 
-    /// Writes the result of a read, and a note with its age if the read was stale.
-    pub(super) fn read_result(&mut self, lines: Vec<String>, header: Option<v1::Header>) -> Result<(), Failure> {
-        self.lines(lines)?;
+    /// Writes a response in the requested format: as JSON, or as the lines that `render` returns.
+    pub(super) fn response<L>(&mut self, response: &impl Name, render: impl FnOnce() -> L) -> Result<(), Failure>
+    where
+        L: IntoIterator<Item = String>,
+    {
+        if self.is_json() {
+            return self.message(response);
+        }
+        self.lines(render())
+    }
+
+    /// Like [`Output::response`], but adds a note with the age of a stale read.
+    pub(super) fn read_result(
+        &mut self,
+        response: &impl Name,
+        header: Option<&v1::Header>,
+        render: impl FnOnce() -> Vec<String>,
+    ) -> Result<(), Failure> {
+        self.response(response, render)?;
         if let Some(header) = header.filter(|header| header.stale) {
             let age = match header.age {
                 Some(_) => format!("at most {} old", durations::or_dash(header.age)),
                 None => "of unknown age".into(),
             };
-            let (node, revision) = (header.node, header.revision);
+            let (node, revision) = (&header.node, header.revision);
             self.note(&format!("stale read from {node} at revision {revision}, {age}"));
         }
         Ok(())

@@ -18,9 +18,9 @@ use tokio::process::{Child, Command};
 
 use super::{failure::Failure, signals::Signals};
 
-/// The exit code of a shell if a program doesn't exist.
+/// The shell's exit code for "command not found".
 const NOT_FOUND: u8 = 127;
-/// The exit code of a shell if a program can't be executed.
+/// The shell's exit code for "cannot execute".
 const NOT_EXECUTABLE: u8 = 126;
 /// Shells report a process that was killed by signal N with exit code 128 + N.
 const SIGNAL_EXIT_BASE: i32 = 128;
@@ -74,7 +74,7 @@ fn forward(child: &Child, signal: Signal) {
     }
 }
 
-/// Returns whether the terminal sends its signals to our process group.
+/// Returns true if the terminal sends its signals to our process group.
 fn in_foreground() -> bool {
     std::fs::read_to_string("/proc/self/stat").is_ok_and(|stat| is_foreground(&stat))
 }
@@ -82,14 +82,9 @@ fn in_foreground() -> bool {
 /// Parses `/proc/self/stat`: `pid (name) state ppid pgrp session tty tpgid …`. The name may contain any characters,
 /// even parentheses.
 fn is_foreground(stat: &str) -> bool {
-    let Some((_, fields)) = stat.rsplit_once(") ") else {
-        return false;
-    };
+    let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let fields: Vec<&str> = fields.split(' ').collect();
-    match (fields.get(2), fields.get(5)) {
-        (Some(group), Some(foreground)) => group == foreground,
-        _ => false,
-    }
+    matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
 }
 
 /// Returns our exit code for the exit status of the child.

@@ -21,7 +21,7 @@ pub(super) fn tcp_port(instance: &v1::Instance) -> Option<(String, u16)> {
     Some((port_host(instance, port).into(), port.number.try_into().ok()?))
 }
 
-/// Returns whether the port accepts connections.
+/// Returns true if the port accepts connections.
 pub(super) async fn accepts_connections(tcp_port: &(String, u16)) -> bool {
     let connect = TcpStream::connect((tcp_port.0.as_str(), tcp_port.1));
     matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))

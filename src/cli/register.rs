@@ -8,7 +8,7 @@ use std::{
 use clap::Args;
 use roster_api::{
     time::{duration_from_proto, duration_to_proto, format_duration},
-    v1::{self, register_request::Hold},
+    v1::{self, register_request::Hold, register_response::Outcome},
 };
 use roster_client::{Registration, RegistrationState};
 
@@ -74,7 +74,7 @@ impl RegisterArgs {
     }
 }
 
-/// Gives the instance a random id if it has none. Repeated registrations need the same id each time.
+/// Gives the instance a random id if it has none. The id must stay the same across re-registrations.
 pub(super) fn ensure_id(instance: &mut v1::Instance) {
     let key = instance.key.get_or_insert_default();
     if key.id.is_empty() {
@@ -84,7 +84,7 @@ pub(super) fn ensure_id(instance: &mut v1::Instance) {
 
 fn print_response(session: &mut Session, response: &v1::RegisterResponse) -> Result<(), Failure> {
     if session.output.is_json() {
-        return session.output.message("RegisterResponse", response);
+        return session.output.message(response);
     }
     let instance = response.instance.clone().unwrap_or_default();
     let key = instance.key.clone().unwrap_or_default();
@@ -93,12 +93,12 @@ fn print_response(session: &mut Session, response: &v1::RegisterResponse) -> Res
         return session.output.lines(table.lines());
     }
     let outcome = match response.outcome() {
-        v1::register_response::Outcome::Created => "created",
-        v1::register_response::Outcome::Changed => "changed",
-        v1::register_response::Outcome::Unchanged if instance.lease_id == 0 => "unchanged",
-        v1::register_response::Outcome::Unchanged => "unchanged, lease renewed",
-        v1::register_response::Outcome::TookOver => "taken over",
-        v1::register_response::Outcome::Unspecified => "done",
+        Outcome::Created => "created",
+        Outcome::Changed => "changed",
+        Outcome::Unchanged if instance.lease_id == 0 => "unchanged",
+        Outcome::Unchanged => "unchanged, lease renewed",
+        Outcome::TookOver => "taken over",
+        Outcome::Unspecified => "done",
     };
     let lease = match instance.lease_id {
         0 => "permanent".to_owned(),

@@ -46,21 +46,16 @@ impl ResolveArgs {
         response.instances.retain(|instance| address_of(instance).is_some());
         if response.instances.is_empty() {
             let port = self.port.as_ref().map(|port| format!(" has a port named {port:?}"));
+            let (service, port) = (&self.service, port.unwrap_or_default());
             return Err(Failure::Failed(format!(
-                "no serving instance of {}{}; `roster list {}` shows all instances",
-                self.service,
-                port.unwrap_or_default(),
-                self.service
+                "no serving instance of {service}{port}; `roster list {service}` shows all instances"
             )));
         }
         if self.one {
             response.instances = vec![choose_by_weight(&response.instances, &mut rand::rng()).clone()];
         }
-        if session.output.is_json() {
-            return session.output.message("ListResponse", &response);
-        }
-        let lines = response.instances.iter().filter_map(address_of).collect();
-        session.output.read_result(lines, response.header)
+        let render = || response.instances.iter().filter_map(address_of).collect();
+        session.output.read_result(&response, response.header.as_ref(), render)
     }
 
     /// Returns the address of the requested port, or `None` if the instance doesn't have it.

@@ -127,11 +127,7 @@ impl SelectArgs {
     }
 
     fn matches(&self) -> Vec<v1::Match> {
-        let statuses: Vec<String> = self
-            .statuses
-            .iter()
-            .map(|status| status.as_str_name().to_owned())
-            .collect();
+        let statuses = self.statuses.iter().map(|status| status.as_str_name().into()).collect();
         let mut matches = Vec::new();
         for (field, values) in [("status", &statuses), ("zone", &self.zones), ("region", &self.regions)] {
             if !values.is_empty() {

@@ -29,18 +29,18 @@ impl ServicesArgs {
             ..Default::default()
         };
         let response = session.client.list_all_services(request).await?;
-        if session.output.is_json() {
-            return session.output.message("ListServicesResponse", &response);
-        }
-        let table = Table::new(&response.services)
-            .column_if(self.all_namespaces, "NAMESPACE", |summary| &summary.namespace)
-            .column("SERVICE", |summary| &summary.service)
-            .column("UP", |summary| summary.up)
-            .column("STARTING", |summary| summary.starting)
-            .column("DRAINING", |summary| summary.draining)
-            .column("DOWN", |summary| summary.down)
-            .column_if(session.output.is_wide(), "REVISION", |summary| summary.mod_revision);
-        session.output.read_result(table.lines(), response.header)
+        let wide = session.output.is_wide();
+        session.output.read_result(&response, response.header.as_ref(), || {
+            Table::new(&response.services)
+                .column_if(self.all_namespaces, "NAMESPACE", |summary| &summary.namespace)
+                .column("SERVICE", |summary| &summary.service)
+                .column("UP", |summary| summary.up)
+                .column("STARTING", |summary| summary.starting)
+                .column("DRAINING", |summary| summary.draining)
+                .column("DOWN", |summary| summary.down)
+                .column_if(wide, "REVISION", |summary| summary.mod_revision)
+                .lines()
+        })
     }
 }
 
@@ -61,13 +61,12 @@ impl NamespacesArgs {
             ..Default::default()
         };
         let response = session.client.list_all_namespaces(request).await?;
-        if session.output.is_json() {
-            return session.output.message("ListNamespacesResponse", &response);
-        }
-        let table = Table::new(&response.namespaces)
-            .column("NAMESPACE", |summary| &summary.namespace)
-            .column("SERVICES", |summary| summary.services)
-            .column("INSTANCES", |summary| summary.instances);
-        session.output.read_result(table.lines(), response.header)
+        session.output.read_result(&response, response.header.as_ref(), || {
+            Table::new(&response.namespaces)
+                .column("NAMESPACE", |summary| &summary.namespace)
+                .column("SERVICES", |summary| summary.services)
+                .column("INSTANCES", |summary| summary.instances)
+                .lines()
+        })
     }
 }

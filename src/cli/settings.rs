@@ -44,23 +44,17 @@ impl SettingsArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
         if self.changes.is_empty() {
             let response = session.client.settings().await?;
-            if session.output.is_json() {
-                return session.output.message("GetSettingsResponse", &response);
-            }
             let mut rows = rows(response.settings.unwrap_or_default());
             rows.push(["format in use".to_owned(), response.format.to_string()]);
-            return session.output.lines(Columns::default().lines(&rows));
+            return session.output.response(&response, || Columns::default().lines(&rows));
         }
         let mut settings = v1::Settings::default();
         for change in &self.changes {
             set(&mut settings, change).map_err(Failure::Usage)?;
         }
         let response = session.client.change_settings(settings).await?;
-        if session.output.is_json() {
-            return session.output.message("ChangeSettingsResponse", &response);
-        }
         let rows = rows(response.settings.unwrap_or_default());
-        session.output.lines(Columns::default().lines(&rows))
+        session.output.response(&response, || Columns::default().lines(&rows))
     }
 }
 

@@ -58,7 +58,7 @@ impl WaitArgs {
                 position: view.position().cloned(),
                 ..Default::default()
             };
-            return session.output.message("ListResponse", &response);
+            return session.output.message(&response);
         }
         let line = format!("{} serving instances of {}", view.len(), self.service);
         session.output.line(&line)

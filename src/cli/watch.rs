@@ -71,7 +71,7 @@ impl WatchArgs {
             match event {
                 WatchEvent::Step(step) => printer.print(&mut session.output, &step)?,
                 WatchEvent::Progress(message) if session.output.is_json() => {
-                    session.output.message("WatchResponse", &message)?;
+                    session.output.message(&message)?;
                 }
                 WatchEvent::Progress(_) => {}
                 WatchEvent::Interrupted(error) => {
@@ -161,7 +161,7 @@ impl StepPrinter {
     fn print(&mut self, output: &mut Output, step: &Step) -> Result<(), Failure> {
         if output.is_json() {
             let mut messages = step.messages.iter();
-            return messages.try_for_each(|message| output.message("WatchResponse", message));
+            return messages.try_for_each(|message| output.message(message));
         }
         if let Some(reason) = step.reset {
             let reason = match reason {

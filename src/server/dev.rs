@@ -16,22 +16,39 @@ use crate::{
 };
 
 const PEER_PORTS_FILE: &str = "peer-ports";
-/// The maximum number of nodes.
-pub const DEV_NODES_MAX: usize = INITIAL_MEMBERS_MAX;
 
-/// The options of `roster dev`.
-#[derive(Clone, Debug)]
+/// Runs a whole cluster in one process, for development
+///
+/// Prints the endpoints once all nodes are ready. Ctrl-C stops the cluster.
+#[derive(clap::Args, Clone, Debug)]
+#[command(after_help = "\
+Examples:
+  roster dev
+  roster dev --nodes 3 --data-dir ./roster-data")]
 pub struct DevOptions {
-    /// The number of nodes.
+    /// Number of nodes
+    #[arg(long, default_value_t = 1, value_parser = parse_node_count)]
     pub nodes: usize,
-    /// The data directory. Defaults to a temporary directory that is deleted on exit.
+    /// Directory for the data [default: a temporary directory, removed on exit]
+    #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// The first client port, or 0 to pick free ports.
+    /// Client port of the first node; each further node uses the next port; 0 = any free ports
+    #[arg(long, value_name = "PORT", default_value_t = 7400)]
     pub port: u16,
-    /// The log filter.
+    /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
+    #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
     pub log: Option<String>,
-    /// Whether to log in JSON.
+    /// Log one JSON object per line
+    #[arg(long, env = "ROSTER_LOG_JSON", value_parser = clap::builder::BoolishValueParser::new())]
     pub log_json: bool,
+}
+
+fn parse_node_count(text: &str) -> Result<usize, String> {
+    let count = text
+        .parse()
+        .ok()
+        .filter(|count| (1..=INITIAL_MEMBERS_MAX).contains(count));
+    count.ok_or_else(|| format!("invalid number of nodes {text:?}: expected 1 to {INITIAL_MEMBERS_MAX}"))
 }
 
 /// Runs a cluster until the process receives SIGTERM or SIGINT. Calls `on_ready` with the client endpoints once all

@@ -18,7 +18,7 @@ use std::{path::PathBuf, time::Duration};
 use tokio::runtime::{Builder, Handle};
 use tracing_subscriber::EnvFilter;
 
-pub use self::dev::{DEV_NODES_MAX, DevOptions, run_dev};
+pub use self::dev::{DevOptions, run_dev};
 use self::{bootstrap::BootstrapError, running_node::RunningNode};
 use crate::{
     config::{ConfigError, Settings},
@@ -34,14 +34,28 @@ const PROCESSORS_PER_RAFT_THREAD: usize = 4;
 /// The maximum time that a runtime may take to stop.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The options of `roster server`.
-#[derive(Clone, Debug, Default)]
+/// Runs one node of a cluster
+///
+/// Each setting is an option, an environment variable (ROSTER_*) or a key of the TOML file given with --config. Options
+/// take precedence over the environment, and the environment over the file.
+///
+/// On SIGTERM, the node transfers its leadership to another node, closes its watches, and exits.
+#[derive(clap::Args, Clone, Debug, Default)]
+#[command(after_help = "\
+Examples:
+  roster server --name n1 --data-dir /var/lib/roster \\
+      --client-addr 127.0.0.1:7400 --peer-addr 127.0.0.1:7500 \\
+      --initial-cluster n1=127.0.0.1:7500,n2=127.0.0.1:7501,n3=127.0.0.1:7502
+  roster server --config /etc/roster.toml --check")]
 pub struct ServerOptions {
-    /// The settings from options and environment variables.
+    /// The settings from flags and environment variables.
+    #[command(flatten)]
     pub settings: Settings,
-    /// A TOML file with further settings.
+    /// TOML file with settings
+    #[arg(long, env = "ROSTER_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Whether to check the configuration and exit.
+    /// Check the configuration and exit
+    #[arg(long)]
     pub check: bool,
 }
 

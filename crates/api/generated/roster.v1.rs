@@ -27,6 +27,16 @@ pub struct Header {
     #[prost(string, tag = "7")]
     pub leader: ::prost::alloc::string::String,
 }
+impl ::prost::Name for Header {
+    const NAME: &'static str = "Header";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Header".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Header".into()
+    }
+}
 /// The consistency that a read requires.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadOptions {
@@ -88,6 +98,16 @@ pub mod read_options {
         }
     }
 }
+impl ::prost::Name for ReadOptions {
+    const NAME: &'static str = "ReadOptions";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ReadOptions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ReadOptions".into()
+    }
+}
 /// A position in the history of a cluster, after which a watch can start.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Position {
@@ -97,6 +117,16 @@ pub struct Position {
     /// The revision. A watch that starts after the position receives later changes only.
     #[prost(int64, tag = "2")]
     pub revision: i64,
+}
+impl ::prost::Name for Position {
+    const NAME: &'static str = "Position";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Position".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Position".into()
+    }
 }
 /// A node in the configuration of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -163,9 +193,29 @@ pub mod member {
         }
     }
 }
+impl ::prost::Name for Member {
+    const NAME: &'static str = "Member";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Member".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Member".into()
+    }
+}
 /// A request for the members of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMembersRequest {}
+impl ::prost::Name for ListMembersRequest {
+    const NAME: &'static str = "ListMembersRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListMembersRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListMembersRequest".into()
+    }
+}
 /// The response to a ListMembersRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListMembersResponse {
@@ -176,9 +226,29 @@ pub struct ListMembersResponse {
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<Member>,
 }
+impl ::prost::Name for ListMembersResponse {
+    const NAME: &'static str = "ListMembersResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListMembersResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListMembersResponse".into()
+    }
+}
 /// A request for the status of the node that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetNodeStatusRequest {}
+impl ::prost::Name for GetNodeStatusRequest {
+    const NAME: &'static str = "GetNodeStatusRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetNodeStatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetNodeStatusRequest".into()
+    }
+}
 /// The response to a GetNodeStatusRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetNodeStatusResponse {
@@ -210,6 +280,16 @@ pub struct GetNodeStatusResponse {
     #[prost(message, optional, tag = "9")]
     pub uptime: ::core::option::Option<::prost_types::Duration>,
 }
+impl ::prost::Name for GetNodeStatusResponse {
+    const NAME: &'static str = "GetNodeStatusResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetNodeStatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetNodeStatusResponse".into()
+    }
+}
 /// The replicated settings, which are the same on all nodes. Responses contain all of them.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settings {
@@ -237,12 +317,32 @@ pub struct Settings {
     #[prost(int64, optional, tag = "7")]
     pub max_remembered_requests: ::core::option::Option<i64>,
 }
+impl ::prost::Name for Settings {
+    const NAME: &'static str = "Settings";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Settings".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Settings".into()
+    }
+}
 /// A request for the replicated settings.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSettingsRequest {
     /// The consistency of the read.
     #[prost(message, optional, tag = "1")]
     pub read: ::core::option::Option<ReadOptions>,
+}
+impl ::prost::Name for GetSettingsRequest {
+    const NAME: &'static str = "GetSettingsRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetSettingsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetSettingsRequest".into()
+    }
 }
 /// The response to a GetSettingsRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -258,6 +358,16 @@ pub struct GetSettingsResponse {
     #[prost(uint32, tag = "3")]
     pub format: u32,
 }
+impl ::prost::Name for GetSettingsResponse {
+    const NAME: &'static str = "GetSettingsResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetSettingsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetSettingsResponse".into()
+    }
+}
 /// A request to change replicated settings.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeSettingsRequest {
@@ -267,6 +377,16 @@ pub struct ChangeSettingsRequest {
     /// Identifies the call, as in RegisterRequest.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ChangeSettingsRequest {
+    const NAME: &'static str = "ChangeSettingsRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ChangeSettingsRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ChangeSettingsRequest".into()
+    }
 }
 /// The response to a ChangeSettingsRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -278,6 +398,16 @@ pub struct ChangeSettingsResponse {
     #[prost(message, optional, tag = "2")]
     pub settings: ::core::option::Option<Settings>,
 }
+impl ::prost::Name for ChangeSettingsResponse {
+    const NAME: &'static str = "ChangeSettingsResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ChangeSettingsResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ChangeSettingsResponse".into()
+    }
+}
 /// A request for a hash of the state of the node that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStateHashRequest {
@@ -285,6 +415,16 @@ pub struct GetStateHashRequest {
     /// one with INVALID_FIELD. 0 means the last applied index.
     #[prost(int64, tag = "1")]
     pub at_index: i64,
+}
+impl ::prost::Name for GetStateHashRequest {
+    const NAME: &'static str = "GetStateHashRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetStateHashRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetStateHashRequest".into()
+    }
 }
 /// The response to a GetStateHashRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -298,6 +438,16 @@ pub struct GetStateHashResponse {
     /// The SHA-256 hash of the state. It is the same on all nodes at the same log index.
     #[prost(bytes = "vec", tag = "3")]
     pub hash: ::prost::alloc::vec::Vec<u8>,
+}
+impl ::prost::Name for GetStateHashResponse {
+    const NAME: &'static str = "GetStateHashResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetStateHashResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetStateHashResponse".into()
+    }
 }
 /// The key of an instance. See roster.proto for the rules for names. Keys are ordered by namespace, service and id.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -314,6 +464,16 @@ pub struct InstanceKey {
     #[prost(string, tag = "3")]
     pub id: ::prost::alloc::string::String,
 }
+impl ::prost::Name for InstanceKey {
+    const NAME: &'static str = "InstanceKey";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.InstanceKey".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.InstanceKey".into()
+    }
+}
 /// A port of an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Port {
@@ -329,6 +489,16 @@ pub struct Port {
     /// The address of the port, if it differs from the address of the instance. Empty means that it doesn't.
     #[prost(string, tag = "4")]
     pub address: ::prost::alloc::string::String,
+}
+impl ::prost::Name for Port {
+    const NAME: &'static str = "Port";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Port".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Port".into()
+    }
 }
 /// A registered instance of a service. The fields that its owner sets take at most 64 KiB when encoded. The server sets
 /// the output-only fields, and ignores them in requests.
@@ -446,6 +616,16 @@ pub mod instance {
         }
     }
 }
+impl ::prost::Name for Instance {
+    const NAME: &'static str = "Instance";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Instance".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Instance".into()
+    }
+}
 /// A lease that belongs to a single instance, and starts and ends with it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OwnLease {
@@ -453,6 +633,16 @@ pub struct OwnLease {
     /// default is 15 s.
     #[prost(message, optional, tag = "1")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
+}
+impl ::prost::Name for OwnLease {
+    const NAME: &'static str = "OwnLease";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.OwnLease".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.OwnLease".into()
+    }
 }
 /// A lease holds instances in the registry. They are removed when it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -475,6 +665,16 @@ pub struct Lease {
     #[prost(bool, tag = "5")]
     pub own: bool,
 }
+impl ::prost::Name for Lease {
+    const NAME: &'static str = "Lease";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Lease".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Lease".into()
+    }
+}
 /// A request to grant a lease that instances can share.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantLeaseRequest {
@@ -489,6 +689,16 @@ pub struct GrantLeaseRequest {
     #[prost(string, tag = "3")]
     pub request_id: ::prost::alloc::string::String,
 }
+impl ::prost::Name for GrantLeaseRequest {
+    const NAME: &'static str = "GrantLeaseRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GrantLeaseRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GrantLeaseRequest".into()
+    }
+}
 /// The response to a GrantLeaseRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantLeaseResponse {
@@ -502,6 +712,16 @@ pub struct GrantLeaseResponse {
     #[prost(message, optional, tag = "3")]
     pub renew_after: ::core::option::Option<::prost_types::Duration>,
 }
+impl ::prost::Name for GrantLeaseResponse {
+    const NAME: &'static str = "GrantLeaseResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GrantLeaseResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GrantLeaseResponse".into()
+    }
+}
 /// A request to end a lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeLeaseRequest {
@@ -511,6 +731,16 @@ pub struct RevokeLeaseRequest {
     /// Identifies the call, as in RegisterRequest.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
+}
+impl ::prost::Name for RevokeLeaseRequest {
+    const NAME: &'static str = "RevokeLeaseRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RevokeLeaseRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RevokeLeaseRequest".into()
+    }
 }
 /// The response to a RevokeLeaseRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -524,6 +754,16 @@ pub struct RevokeLeaseResponse {
     /// The number of instances that were removed with the lease.
     #[prost(int32, tag = "3")]
     pub removed: i32,
+}
+impl ::prost::Name for RevokeLeaseResponse {
+    const NAME: &'static str = "RevokeLeaseResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RevokeLeaseResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RevokeLeaseResponse".into()
+    }
 }
 /// A request for a lease and a page of its instances.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -541,6 +781,16 @@ pub struct GetLeaseRequest {
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
 }
+impl ::prost::Name for GetLeaseRequest {
+    const NAME: &'static str = "GetLeaseRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetLeaseRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetLeaseRequest".into()
+    }
+}
 /// The response to a GetLeaseRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetLeaseResponse {
@@ -557,6 +807,16 @@ pub struct GetLeaseResponse {
     #[prost(string, tag = "4")]
     pub next_page_token: ::prost::alloc::string::String,
 }
+impl ::prost::Name for GetLeaseResponse {
+    const NAME: &'static str = "GetLeaseResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetLeaseResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetLeaseResponse".into()
+    }
+}
 /// A request for a page of leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLeasesRequest {
@@ -569,6 +829,16 @@ pub struct ListLeasesRequest {
     /// The token of the page, as in ListRequest.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListLeasesRequest {
+    const NAME: &'static str = "ListLeasesRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListLeasesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListLeasesRequest".into()
+    }
 }
 /// The response to a ListLeasesRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -583,6 +853,16 @@ pub struct ListLeasesResponse {
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
 }
+impl ::prost::Name for ListLeasesResponse {
+    const NAME: &'static str = "ListLeasesResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListLeasesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListLeasesResponse".into()
+    }
+}
 /// A request to renew leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewRequest {
@@ -592,6 +872,16 @@ pub struct RenewRequest {
     /// The ids of the leases: at most 10,000.
     #[prost(int64, repeated, tag = "2")]
     pub lease_ids: ::prost::alloc::vec::Vec<i64>,
+}
+impl ::prost::Name for RenewRequest {
+    const NAME: &'static str = "RenewRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RenewRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RenewRequest".into()
+    }
 }
 /// The response to a RenewRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -609,6 +899,16 @@ pub struct RenewResponse {
     /// was renewed.
     #[prost(message, optional, tag = "4")]
     pub renew_after: ::core::option::Option<::prost_types::Duration>,
+}
+impl ::prost::Name for RenewResponse {
+    const NAME: &'static str = "RenewResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RenewResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RenewResponse".into()
+    }
 }
 /// The result of renewing one lease.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -677,6 +977,16 @@ pub mod renew_result {
         }
     }
 }
+impl ::prost::Name for RenewResult {
+    const NAME: &'static str = "RenewResult";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RenewResult".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RenewResult".into()
+    }
+}
 /// Selects instances. A node rejects a selector with a scope, field name or operator that it doesn't know, instead of
 /// ignoring the condition.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -713,12 +1023,32 @@ pub mod selector {
         AllServices(bool),
     }
 }
+impl ::prost::Name for Selector {
+    const NAME: &'static str = "Selector";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Selector".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Selector".into()
+    }
+}
 /// A list of services.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Services {
     /// The names of the services: 1 to 1,000.
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Services {
+    const NAME: &'static str = "Services";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Services".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Services".into()
+    }
 }
 /// A condition on a field of an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -784,6 +1114,16 @@ pub mod r#match {
         }
     }
 }
+impl ::prost::Name for Match {
+    const NAME: &'static str = "Match";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Match".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Match".into()
+    }
+}
 /// A request for an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetRequest {
@@ -794,6 +1134,16 @@ pub struct GetRequest {
     #[prost(message, optional, tag = "2")]
     pub read: ::core::option::Option<ReadOptions>,
 }
+impl ::prost::Name for GetRequest {
+    const NAME: &'static str = "GetRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetRequest".into()
+    }
+}
 /// The response to a GetRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetResponse {
@@ -803,6 +1153,16 @@ pub struct GetResponse {
     /// The instance.
     #[prost(message, optional, tag = "2")]
     pub instance: ::core::option::Option<Instance>,
+}
+impl ::prost::Name for GetResponse {
+    const NAME: &'static str = "GetResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.GetResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.GetResponse".into()
+    }
 }
 /// A request for a page of instances.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -821,6 +1181,16 @@ pub struct ListRequest {
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
 }
+impl ::prost::Name for ListRequest {
+    const NAME: &'static str = "ListRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListRequest".into()
+    }
+}
 /// The response to a ListRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListResponse {
@@ -836,6 +1206,16 @@ pub struct ListResponse {
     /// The position that all pages of the list reflect. A watch can start after it.
     #[prost(message, optional, tag = "4")]
     pub position: ::core::option::Option<Position>,
+}
+impl ::prost::Name for ListResponse {
+    const NAME: &'static str = "ListResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListResponse".into()
+    }
 }
 /// A request for a page of services.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -855,6 +1235,16 @@ pub struct ListServicesRequest {
     /// The token of the page, as in ListRequest.
     #[prost(string, tag = "5")]
     pub page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListServicesRequest {
+    const NAME: &'static str = "ListServicesRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListServicesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListServicesRequest".into()
+    }
 }
 /// A service, and the number of its instances by status.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -881,6 +1271,16 @@ pub struct ServiceSummary {
     #[prost(int64, tag = "7")]
     pub mod_revision: i64,
 }
+impl ::prost::Name for ServiceSummary {
+    const NAME: &'static str = "ServiceSummary";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ServiceSummary".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ServiceSummary".into()
+    }
+}
 /// The response to a ListServicesRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListServicesResponse {
@@ -893,6 +1293,16 @@ pub struct ListServicesResponse {
     /// The token of the next page, as in ListResponse.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListServicesResponse {
+    const NAME: &'static str = "ListServicesResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListServicesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListServicesResponse".into()
+    }
 }
 /// A request for a page of namespaces.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -907,6 +1317,16 @@ pub struct ListNamespacesRequest {
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
 }
+impl ::prost::Name for ListNamespacesRequest {
+    const NAME: &'static str = "ListNamespacesRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListNamespacesRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListNamespacesRequest".into()
+    }
+}
 /// A namespace, and the size of its content.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NamespaceSummary {
@@ -920,6 +1340,16 @@ pub struct NamespaceSummary {
     #[prost(int32, tag = "3")]
     pub instances: i32,
 }
+impl ::prost::Name for NamespaceSummary {
+    const NAME: &'static str = "NamespaceSummary";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.NamespaceSummary".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.NamespaceSummary".into()
+    }
+}
 /// The response to a ListNamespacesRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListNamespacesResponse {
@@ -932,6 +1362,16 @@ pub struct ListNamespacesResponse {
     /// The token of the next page, as in ListResponse.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ListNamespacesResponse {
+    const NAME: &'static str = "ListNamespacesResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.ListNamespacesResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.ListNamespacesResponse".into()
+    }
 }
 /// A request to watch instances.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -967,6 +1407,16 @@ pub mod watch_request {
         Now(bool),
     }
 }
+impl ::prost::Name for WatchRequest {
+    const NAME: &'static str = "WatchRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.WatchRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.WatchRequest".into()
+    }
+}
 /// A request on a WatchMany stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchManyRequest {
@@ -987,6 +1437,16 @@ pub mod watch_many_request {
         Cancel(super::CancelWatch),
     }
 }
+impl ::prost::Name for WatchManyRequest {
+    const NAME: &'static str = "WatchManyRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.WatchManyRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.WatchManyRequest".into()
+    }
+}
 /// A request to start a watch on a WatchMany stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateWatch {
@@ -998,6 +1458,16 @@ pub struct CreateWatch {
     #[prost(message, optional, tag = "2")]
     pub watch: ::core::option::Option<WatchRequest>,
 }
+impl ::prost::Name for CreateWatch {
+    const NAME: &'static str = "CreateWatch";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.CreateWatch".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.CreateWatch".into()
+    }
+}
 /// A request to end a watch on a WatchMany stream. The last message of the watch is a CANCELED message with code 0. If
 /// the watch isn't open, the request has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1005,6 +1475,16 @@ pub struct CancelWatch {
     /// The id of the watch.
     #[prost(int64, tag = "1")]
     pub watch_id: i64,
+}
+impl ::prost::Name for CancelWatch {
+    const NAME: &'static str = "CancelWatch";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.CancelWatch".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.CancelWatch".into()
+    }
 }
 /// A message of a watch.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1090,6 +1570,16 @@ pub mod watch_response {
         }
     }
 }
+impl ::prost::Name for WatchResponse {
+    const NAME: &'static str = "WatchResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.WatchResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.WatchResponse".into()
+    }
+}
 /// The reason for a new snapshot on an existing watch, or instead of the changes after a position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reset {
@@ -1145,6 +1635,16 @@ pub mod reset {
                 _ => None,
             }
         }
+    }
+}
+impl ::prost::Name for Reset {
+    const NAME: &'static str = "Reset";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Reset".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Reset".into()
     }
 }
 /// A change of one instance.
@@ -1263,6 +1763,16 @@ pub mod change {
         }
     }
 }
+impl ::prost::Name for Change {
+    const NAME: &'static str = "Change";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.Change".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.Change".into()
+    }
+}
 /// A request to register an instance.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterRequest {
@@ -1296,6 +1806,16 @@ pub mod register_request {
         /// No lease: the instance stays until it is deregistered. Must be true.
         #[prost(bool, tag = "4")]
         Permanent(bool),
+    }
+}
+impl ::prost::Name for RegisterRequest {
+    const NAME: &'static str = "RegisterRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RegisterRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RegisterRequest".into()
     }
 }
 /// The response to a RegisterRequest.
@@ -1368,6 +1888,16 @@ pub mod register_response {
         }
     }
 }
+impl ::prost::Name for RegisterResponse {
+    const NAME: &'static str = "RegisterResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.RegisterResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.RegisterResponse".into()
+    }
+}
 /// A request to register several instances that share a lease or are permanent.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchRegisterRequest {
@@ -1394,6 +1924,16 @@ pub mod batch_register_request {
         Permanent(bool),
     }
 }
+impl ::prost::Name for BatchRegisterRequest {
+    const NAME: &'static str = "BatchRegisterRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.BatchRegisterRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.BatchRegisterRequest".into()
+    }
+}
 /// The response to a BatchRegisterRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchRegisterResponse {
@@ -1406,6 +1946,16 @@ pub struct BatchRegisterResponse {
     /// Whether any instance was created or changed.
     #[prost(bool, tag = "3")]
     pub changed: bool,
+}
+impl ::prost::Name for BatchRegisterResponse {
+    const NAME: &'static str = "BatchRegisterResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.BatchRegisterResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.BatchRegisterResponse".into()
+    }
 }
 /// A request to change some fields of an instance. The limits of Instance apply to the result.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1448,6 +1998,16 @@ pub struct UpdateRequest {
     #[prost(string, tag = "11")]
     pub request_id: ::prost::alloc::string::String,
 }
+impl ::prost::Name for UpdateRequest {
+    const NAME: &'static str = "UpdateRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.UpdateRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.UpdateRequest".into()
+    }
+}
 /// The response to an UpdateRequest.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateResponse {
@@ -1460,6 +2020,16 @@ pub struct UpdateResponse {
     /// Whether the update changed anything.
     #[prost(bool, tag = "3")]
     pub changed: bool,
+}
+impl ::prost::Name for UpdateResponse {
+    const NAME: &'static str = "UpdateResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.UpdateResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.UpdateResponse".into()
+    }
 }
 /// A request to remove an instance.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1482,6 +2052,16 @@ pub struct DeregisterRequest {
     #[prost(string, tag = "5")]
     pub request_id: ::prost::alloc::string::String,
 }
+impl ::prost::Name for DeregisterRequest {
+    const NAME: &'static str = "DeregisterRequest";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DeregisterRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DeregisterRequest".into()
+    }
+}
 /// The response to a DeregisterRequest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeregisterResponse {
@@ -1491,6 +2071,16 @@ pub struct DeregisterResponse {
     /// Whether the instance existed, and was held by `lease_id` if that was set.
     #[prost(bool, tag = "2")]
     pub existed: bool,
+}
+impl ::prost::Name for DeregisterResponse {
+    const NAME: &'static str = "DeregisterResponse";
+    const PACKAGE: &'static str = "roster.v1";
+    fn full_name() -> ::prost::alloc::string::String {
+        "roster.v1.DeregisterResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/roster.v1.DeregisterResponse".into()
+    }
 }
 /// Generated client implementations.
 pub mod registry_client {
