@@ -26,8 +26,7 @@ pub struct LeaseClock {
 }
 
 impl LeaseClock {
-    /// The maximum advance per step, and the time for which the clock keeps running after the last quorum
-    /// acknowledgement.
+    /// The maximum advance per step, and how long the clock keeps running after the last quorum acknowledgement.
     pub const MAX_STEP: Duration = Duration::from_millis(500);
     /// The interval at which the leader must call [`LeaseClock::step`].
     pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -62,7 +61,7 @@ impl LeaseClock {
         self.reading
     }
 
-    /// Returns whether the clock is running. It stops when the last quorum acknowledgement is older than
+    /// Returns true if the clock is running. It stops when the last quorum acknowledgement is older than
     /// [`Self::MAX_STEP`].
     #[must_use]
     pub fn is_running(&self, now: MonotonicTime, last_quorum_ack: MonotonicTime) -> bool {
@@ -89,13 +88,13 @@ impl TickSchedule {
         self.last_proposal = Some((now, stamp));
     }
 
-    /// Returns whether a tick entry should be proposed now. `next_deadline` is the earliest deadline in the state
+    /// Returns true if a tick entry should be proposed now. `next_deadline` is the earliest deadline in the state
     /// machine, `reading` is the lease clock's reading, and `in_flight` means that a proposed entry hasn't been applied
     /// yet.
     ///
-    /// Once a deadline has passed, an entry that expires the lease must be in flight. An entry with an earlier
-    /// timestamp doesn't, so a tick follows immediately. Otherwise, a tick every [`LeaseClock::TICK_INTERVAL`] lets a
-    /// new leader continue from nearly the same lease time.
+    /// Once a deadline has passed, an entry that expires the lease must be in flight. If the in-flight entry's
+    /// timestamp is too early to do that, a tick is due immediately. Otherwise, a tick every
+    /// [`LeaseClock::TICK_INTERVAL`] lets a new leader continue from nearly the same lease time.
     #[must_use]
     pub fn is_due(
         &self,

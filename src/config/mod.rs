@@ -115,7 +115,7 @@ pub struct Config {
     pub peer: PortConfig,
     /// The names and peer addresses of the initial nodes. An empty list means a single-node cluster.
     pub initial_cluster: Vec<(NodeName, String)>,
-    /// Whether the node may listen on addresses other than loopback.
+    /// True if the node may listen on addresses other than loopback.
     pub insecure: bool,
     /// The heartbeat interval and the election timeouts.
     pub timings: Timings,
@@ -227,11 +227,11 @@ impl Settings {
 }
 
 impl Config {
-    /// Checks that the initial cluster lists this node with its own address. Only a node without data needs this,
-    /// because a node with data ignores the list.
+    /// Checks that the initial cluster lists this node with its own address. Only needed on first start, because the
+    /// list is ignored once the node has data.
     ///
     /// # Errors
-    /// The list doesn't contain the node, or has another address for it.
+    /// Fails if the node is missing from the list or is listed with a different address.
     pub fn check_initial_cluster(&self) -> Result<(), ConfigError> {
         let (name, address) = (&self.name, self.peer.advertise.as_ref().unwrap_or(&self.peer.listen));
         let problem = match self.initial_cluster.iter().find(|entry| entry.0 == *name) {
