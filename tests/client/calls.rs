@@ -272,6 +272,8 @@ async fn list_restarts_after_its_pages_expire() {
         .await
         .expect("the list succeeds");
     assert_eq!(response.instances.len(), 7);
+    let keys = response.instances.iter().filter_map(|record| record.key.as_ref());
+    assert_eq!(keys.map(|key| key.id.as_str()).collect::<String>(), "0123456");
     assert_eq!(response.next_page_token, "");
     assert_eq!(node.calls("list"), 3);
 
