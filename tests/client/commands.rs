@@ -390,6 +390,7 @@ fn watch_reports_switch_to_another_node() {
     child.wait_for_output("trying another node");
     registry.put("web", "2");
     child.wait_for_output("+  web  2");
+    child.wait_for_output("watch resumed on");
     assert!(
         child
             .output()
