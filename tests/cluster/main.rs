@@ -7,6 +7,7 @@ mod format_upgrade;
 mod forwarding;
 #[path = "../harness/mod.rs"]
 mod harness;
+mod late_acknowledgements;
 mod nodes;
 mod regressions;
 mod replication;

@@ -9,6 +9,7 @@
 mod batching;
 mod fixture;
 mod full_disks;
+mod late_attempts;
 mod reads;
 mod renewals;
 mod watch_ids;

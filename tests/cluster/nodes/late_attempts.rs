@@ -1,0 +1,60 @@
+//! Tests of attempts that were stuck in a connection, and reach the leader after a later write.
+
+use roster::{
+    model::NodeId,
+    node::Node,
+    watch::HubLimits,
+    wire::internal::{ForwardCommand, ForwardRequest, ForwardResponse, forward_request::Request},
+};
+
+use super::fixture::{deregister, run_test};
+use crate::{
+    harness::in_process::eventually,
+    writes::{instance, register},
+};
+
+/// Forwards the registration of instance 0 to the leader, as a follower does.
+async fn forward_register(leader: &Node, request_id: &str, propose_by_ns: u64) -> ForwardResponse {
+    let term = leader.raft().leadership().borrow().lead.unwrap().term;
+    let request = ForwardRequest {
+        seq: 1,
+        term: term.0,
+        request: Some(Request::Command(ForwardCommand {
+            command: register(instance(0), request_id).encoded,
+            propose_by_ns,
+        })),
+    };
+    leader.forwarded(NodeId(2), request).await
+}
+
+/// Forwards the registration until it is applied, because a leader that has just started may reject it.
+async fn register_with_retries(leader: &Node, request_id: &str) -> ForwardResponse {
+    eventually("the instance is registered", async || {
+        let response = forward_register(leader, request_id, u64::MAX).await;
+        eprintln!("{:?}", response.response);
+        (leader.state().instance_count() == 1).then_some(response)
+    })
+    .await
+}
+
+#[test]
+fn late_attempt_with_request_id_changes_nothing() {
+    run_test(1, HubLimits::default(), 2, async |nodes| {
+        let (leader, ..) = nodes.leader_and_follower().await;
+        register_with_retries(leader, "call-1").await;
+        deregister(leader, 0).await;
+        forward_register(leader, "call-1", u64::MAX).await;
+        assert_eq!(leader.state().instance_count(), 0, "the deregistration was undone");
+    });
+}
+
+#[test]
+fn attempt_after_its_deadline_changes_nothing() {
+    run_test(1, HubLimits::default(), 2, async |nodes| {
+        let (leader, ..) = nodes.leader_and_follower().await;
+        let acknowledged_at_ns = register_with_retries(leader, "").await.clock_ns;
+        deregister(leader, 0).await;
+        forward_register(leader, "", acknowledged_at_ns).await;
+        assert_eq!(leader.state().instance_count(), 0, "the deregistration was undone");
+    });
+}
