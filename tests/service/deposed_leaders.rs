@@ -82,6 +82,8 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
             "a renewal {:?} after the followers were suspended",
             cut.elapsed()
         );
+        let header = response.header.expect("the response has a header");
+        assert!(header.stale, "an unconfirmed renewal isn't marked as stale");
         answered.push(response.seq);
     }
     // Each renewal takes a quarter of the TTL, and all of them wait at the same time. One after the other, they would
