@@ -470,7 +470,7 @@ impl NodeService {
                 } else {
                     let mut step = self.later_step(after.revision, selector, split);
                     if step.is_empty() {
-                        step = self.step(Kind::Changes, Vec::new(), split);
+                        step = self.step(Kind::Progress, Vec::new(), split);
                     }
                     return step;
                 }
