@@ -1,10 +1,12 @@
-//! Injects faults into clusters, records what clients see, and checks it against Roster's promises.
+//! Injects faults into clusters, records what clients see, and checks it against Roster's guarantees.
 
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
 
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod check;
 mod compose;
+#[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
+mod description;
 #[allow(dead_code, reason = "not every binary uses it")]
 mod flow;
 #[path = "../harness/mod.rs"]
@@ -12,18 +14,16 @@ mod harness;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod history;
 mod injected_bugs;
+#[allow(dead_code, reason = "not every binary uses it")]
+mod links;
 mod overlapping;
 mod processes;
 #[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod recorder;
-mod seeds;
-// This binary runs only the unit tests of the simulation. Whole simulations run in the binary `simulation`.
-#[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
-mod description;
-#[allow(dead_code, reason = "not every binary uses it")]
-mod links;
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod replay;
+mod seeds;
+// Included only for its unit tests. Full simulations run in the `simulation` binary.
 #[cfg(test)]
 #[allow(dead_code, reason = "not every binary uses it")]
 mod sim;
@@ -49,7 +49,7 @@ enum Command {
     Compose(compose::Arguments),
     /// Inject faults into a cluster of real processes
     Run(processes::Arguments),
-    /// Simulate clusters under faults, each in a process of its own
+    /// Simulate clusters under faults, each in its own process
     Simulate(seeds::Arguments),
 }
 

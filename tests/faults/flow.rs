@@ -1,10 +1,10 @@
-//! Copies the bytes of a connection, and delays or drops them on the way.
+//! Relays a connection's bytes, optionally delaying or dropping them.
 //!
-//! In each direction, a reader queues chunks with the time at which each is due, and a writer delivers them. Both
-//! follow changes of the [`Flow`]. The queue is bounded: while bytes are held, the sender soon blocks, as it does when
-//! a TCP window is full.
+//! In each direction, a reader queues chunks with their delivery times, and a writer delivers them. Both react to
+//! changes in the [`Flow`]. The queue is bounded, so holding bytes applies backpressure to the sender, like a full TCP
+//! window.
 //!
-//! The proxies of real processes and the simulated network use this module.
+//! Used by both the TCP proxies and the simulated network.
 
 use std::{io, time::Duration};
 
@@ -17,20 +17,20 @@ use tokio::{
 };
 
 const CHUNK_BYTES: usize = 16 << 10;
-/// The maximum number of chunks in flight. With a delay of 100 ms, they allow some 10 MB/s.
+/// The maximum number of chunks in flight. This allows about 10 MB/s at a delay of 100 ms.
 const CHUNKS_MAX: usize = 64;
-/// The pause between two chunks of a flow that releases its bytes in pieces.
+/// The pause between chunks when held bytes are released with [`Flow::in_pieces`] set.
 const PIECE_PAUSE: Duration = Duration::from_millis(2);
 
-/// The treatment of bytes, from the mildest to the most severe.
+/// The delivery mode of a link, ordered from least to most disruptive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Pass {
-    /// Bytes pass.
+    /// Bytes are delivered.
     #[default]
     Open,
-    /// Bytes wait and connections stay open until the link is healed, as with an unplugged cable.
+    /// Bytes are buffered until the link heals, and connections stay open, as with an unplugged cable.
     Held,
-    /// Bytes are dropped. A connection that lost some is reset when the link is healed, as by a firewall that lost its
+    /// Bytes are dropped. Connections that lost data are reset when the link heals, as if a firewall had lost its
     /// state.
     Dropped,
     /// Connections are reset, and new ones are refused.
@@ -40,20 +40,20 @@ pub(crate) enum Pass {
 /// The state of a link, or of one direction of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Flow {
-    /// The treatment of bytes.
+    /// The delivery mode.
     pub(crate) pass: Pass,
     /// The delay of each chunk.
     pub(crate) delay: Duration,
-    /// The maximum random addition to `delay`.
+    /// The maximum random delay added to `delay`.
     pub(crate) jitter: Duration,
-    /// The maximum rate in bytes per second; `None` = unlimited.
+    /// The bandwidth limit, if any.
     pub(crate) bytes_per_s: Option<u64>,
-    /// Whether `pass` keeps changing. The link then counts as passing, because some bytes may get through.
+    /// True if `pass` keeps toggling. A flapping link is treated as connected, because some bytes may get through.
     pub(crate) flaps: bool,
-    /// Whether held bytes are released in pieces, as they were sent. Otherwise, a cancelled call arrives together with
-    /// its cancellation and has no effect.
+    /// True if held bytes are released chunk by chunk, as they were sent. If released all at once, a cancelled request
+    /// would arrive together with its cancellation and never take effect.
     pub(crate) in_pieces: bool,
-    /// The number of times that all open connections were reset.
+    /// Incrementing this counter resets all open connections.
     pub(crate) resets: u64,
 }
 
@@ -75,7 +75,7 @@ impl Flow {
         };
     }
 
-    /// Combines two flows into one with the more severe of each setting.
+    /// Combines two flows, taking the more disruptive value of each setting.
     pub(crate) fn combine(self, other: &Self) -> Self {
         Self {
             pass: self.pass.max(other.pass),
@@ -97,7 +97,7 @@ impl Flow {
 /// The reason why copying ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CopyEnd {
-    /// The sender closed its side, and the receiver has been told.
+    /// The sender closed its side, and the EOF was forwarded to the receiver.
     Closed,
     /// The receiver is gone. Bytes that it sent earlier may still be in flight.
     Gone,
@@ -110,7 +110,7 @@ pub(crate) type Direction<'a, R, W> = (&'a mut R, &'a mut W, watch::Receiver<Flo
 
 /// Copies bytes in both directions until both are closed or one is reset.
 pub(crate) async fn copy_bidirectional<R1, W1, R2, W2>(
-    there: Direction<'_, R1, W1>,
+    forward: Direction<'_, R1, W1>,
     back: Direction<'_, R2, W2>,
 ) -> CopyEnd
 where
@@ -119,22 +119,22 @@ where
     R2: AsyncRead + Unpin,
     W2: AsyncWrite + Unpin,
 {
-    let mut there = Box::pin(pump(there.0, there.1, there.2));
+    let mut forward = Box::pin(pump(forward.0, forward.1, forward.2));
     let mut back = Box::pin(pump(back.0, back.1, back.2));
-    let (mut there_open, mut back_open) = (true, true);
-    let mut whole = CopyEnd::Closed;
-    while there_open || back_open {
+    let (mut forward_open, mut back_open) = (true, true);
+    let mut outcome = CopyEnd::Closed;
+    while forward_open || back_open {
         let ending = tokio::select! {
-            ending = &mut there, if there_open => { there_open = false; ending }
+            ending = &mut forward, if forward_open => { forward_open = false; ending }
             ending = &mut back, if back_open => { back_open = false; ending }
         };
         match ending {
             CopyEnd::Closed => {}
-            CopyEnd::Gone => whole = CopyEnd::Reset,
+            CopyEnd::Gone => outcome = CopyEnd::Reset,
             CopyEnd::Reset => return ending,
         }
     }
-    whole
+    outcome
 }
 
 /// Copies bytes in one direction until the sender closes, an error occurs, or the link is cut or reset.
@@ -147,8 +147,8 @@ async fn pump(
     let resets = flow.borrow().resets;
     tokio::select! {
         () = cut_or_reset(flow.clone(), resets) => CopyEnd::Reset,
-        // Only the writer decides when copying ends. Chunks may be queued after the reader has finished, and a reader
-        // whose sender is silent doesn't notice that the receiver is gone.
+        // Only the writer decides when copying ends. Chunks may still be queued when the reader finishes, and an idle
+        // reader can't tell that the receiver is gone.
         ending = write(to, due, flow.clone()) => ending,
         ending = async { read(from, chunks, flow.clone()).await; std::future::pending().await } => ending,
     }
@@ -157,12 +157,12 @@ async fn pump(
 async fn cut_or_reset(mut flow: watch::Receiver<Flow>, resets: u64) {
     let changed = flow.wait_for(|flow| flow.pass == Pass::Cut || flow.resets != resets);
     if changed.await.is_err() {
-        // The sender of the flow was dropped, so nothing can cut or reset this connection any more.
+        // The watch channel is closed, so this connection can no longer be cut or reset.
         std::future::pending::<()>().await;
     }
 }
 
-/// Queues chunks until the other side closes or fails. Dropping `chunks` then tells the writer.
+/// Queues chunks until EOF or a read error. Dropping `chunks` signals the end of the stream to the writer.
 async fn read(
     from: &mut (impl AsyncRead + Unpin),
     chunks: mpsc::Sender<(Instant, Bytes)>,
@@ -176,7 +176,7 @@ async fn read(
             Ok(0) | Err(_) => return,
             Ok(_) => {}
         }
-        // Bytes of one connection never overtake each other.
+        // Keep delivery times monotonic, because TCP doesn't reorder bytes.
         last = last.max(Instant::now() + delay(&flow.borrow()));
         if chunks.send((last, buffer.split().freeze())).await.is_err() {
             return;
@@ -197,8 +197,8 @@ async fn write(
     mut flow: watch::Receiver<Flow>,
 ) -> CopyEnd {
     let mut lost = false;
-    // The time at which bytes were released that must arrive in pieces.
-    let mut released = None;
+    // The time when the last `in_pieces` hold ended. Chunks that were due by then are paced.
+    let mut released_at = None;
     loop {
         let next = tokio::select! {
             next = due.recv() => next,
@@ -216,7 +216,7 @@ async fn write(
             return CopyEnd::Reset;
         }
         if in_pieces {
-            released = Some(Instant::now());
+            released_at = Some(Instant::now());
         }
         if lost || flow.borrow().pass == Pass::Dropped {
             lost = true;
@@ -235,14 +235,14 @@ async fn write(
         if send(to, &bytes, &flow).await.is_err() {
             return CopyEnd::Gone;
         }
-        if released.is_some_and(|released| at <= released) {
+        if released_at.is_some_and(|released_at| at <= released_at) {
             tokio::time::sleep(PIECE_PAUSE).await;
         }
     }
 }
 
 async fn wait_until_open(mut flow: watch::Receiver<Flow>) {
-    // An error means that the sender of the flow was dropped, so there is nothing to wait for.
+    // An error means that the watch channel is closed, so there is nothing to wait for.
     let _open = flow.wait_for(|flow| flow.pass == Pass::Open).await;
 }
 
@@ -251,7 +251,7 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), bytes: &Bytes, flow: &watch::R
     let Some(rate) = rate else {
         return to.write_all(bytes).await;
     };
-    // Twenty pieces per second are smooth enough.
+    // Twenty writes per second approximate a steady rate well enough.
     let piece = usize::try_from((rate / 20).max(1)).unwrap_or(CHUNK_BYTES);
     for part in bytes.chunks(piece) {
         to.write_all(part).await?;

@@ -1,8 +1,9 @@
-//! Injected bugs, which show that the checkers work: each is switched on alone, and the checker that the table names
-//! must catch it within its budget. With no bug switched on, the same harness must find nothing.
+//! Tests the checkers by injecting known bugs, one at a time. A checker listed in the table must catch each bug within
+//! its budget, and the same harness must report nothing when no bug is enabled.
 //!
-//! `injected-bugs.patch` contains the bugs, and the *crash points* at which `crash.rs` ends the process.
-//! `scripts/faults --injected-bugs` applies it to a copy of the tree. `docs/reliability.md` explains how to change it.
+//! `injected-bugs.patch` contains the bugs, and the *crash points* where `crash.rs` aborts the process.
+//! `scripts/faults --injected-bugs` applies the patch to a copy of the tree. See `docs/reliability.md` for how to
+//! update it.
 
 mod crash;
 mod directed;
@@ -16,7 +17,7 @@ mod verdict;
 pub(crate) use run::{Arguments, run};
 pub(crate) use table::INJECTED_BUGS;
 
-/// The maximum number of lines that are printed of a violation or of a child's output.
+/// The maximum number of lines to print from a violation or a child's output.
 const OUTPUT_LINES: usize = 14;
 
 /// An injected bug, and the checkers that must catch it.
@@ -26,18 +27,18 @@ pub(crate) struct InjectedBug {
     pub(crate) name: &'static str,
     /// The effect of the bug, as a user would describe it.
     pub(crate) effect: &'static str,
-    /// The actions of the crate `fail` that switch the bug on.
+    /// The `fail` crate action string that enables the bug.
     pub(crate) actions: &'static str,
     /// The harness that must find the bug.
     pub(crate) harness: Harness,
-    /// The checkers of which at least one must report the bug. Reports of other checkers don't count.
+    /// At least one of these checkers must report the bug. Reports from other checkers don't count.
     pub(crate) caught_by: &'static [&'static str],
 }
 
-/// The harness that runs with a bug switched on, and its budget.
+/// The harness used to catch a bug, and its budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harness {
-    /// A test that verifies one promise at the one place where the code keeps it.
+    /// A test that directly exercises the code enforcing one guarantee.
     Directed {
         /// The name of the test in `directed.rs`.
         test: &'static str,
@@ -46,13 +47,13 @@ pub(crate) enum Harness {
     Simulation {
         /// The maximum number of seeds to simulate, one after another.
         seeds: u32,
-        /// The minimum number of times that messages are delayed without any other fault.
+        /// The minimum number of rounds in the message delay phase.
         delays: u32,
     },
-    /// Real processes, built with the feature `failpoints`.
+    /// Real processes, built with the `failpoints` feature.
     Processes {
         /// The scenario, as in `run --only`.
-        faults: &'static str,
+        scenario: &'static str,
         /// The time limit in seconds.
         seconds: u32,
     },
@@ -66,12 +67,12 @@ mod tests {
 
     const PATCH: &str = "tests/faults/injected-bugs.patch";
 
-    /// Returns the first arguments of a macro in the code that the patch adds.
-    fn names_in_patch(of: &str) -> BTreeSet<String> {
+    /// Returns the first argument of every call to the given macro in the lines that the patch adds.
+    fn names_in_patch(macro_name: &str) -> BTreeSet<String> {
         let patch = fs::read_to_string(PATCH).unwrap();
         let added = patch.lines().filter_map(|line| Some(line.strip_prefix('+')?.trim()));
         let code: String = added.filter(|line| !line.starts_with("//")).collect();
-        let opening = format!("{of}!(\"");
+        let opening = format!("{macro_name}!(\"");
         code.split(&opening)
             .skip(1)
             .filter_map(|rest| Some(rest.split_once('"')?.0.to_owned()))
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn directed_tests_of_the_table_exist() {
+    fn table_references_existing_directed_tests() {
         for bug in INJECTED_BUGS {
             if let Harness::Directed { test } = bug.harness {
                 assert!(directed::named(test).is_some(), "{test}");

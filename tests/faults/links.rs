@@ -1,8 +1,8 @@
 //! The links between the endpoints of a network, and the connections that use them.
 //!
-//! A link leads from one endpoint to another, in one direction only. Its [`Flow`] may change at any time and applies to
-//! all connections that use the link, whichever side opened them. One direction of a connection may also have its own flow, so
-//! that it is delayed while other connections of the link aren't.
+//! A link is a one-way path between two endpoints. Its [`Flow`] can change at any time and applies to all connections
+//! on the link, whichever side opened them. The flow can also be overridden for one direction of a single connection,
+//! to delay it without affecting the others.
 
 use std::{
     collections::BTreeMap,
@@ -16,30 +16,30 @@ use crate::{
     overlapping::Overlapping,
 };
 
-/// The state of all links. Clones share it.
+/// A shared handle to the state of all links.
 #[derive(Clone, Debug)]
 pub(crate) struct Links<E>(Arc<Mutex<State<E>>>);
 
 #[derive(Debug)]
 struct State<E> {
     links: BTreeMap<(E, E), Link>,
-    /// The number of the next connection.
-    next: u64,
+    /// The id of the next connection.
+    next_id: u64,
 }
 
 #[derive(Debug, Default)]
 struct Link {
     flow: Flow,
-    /// The open connections, by number.
+    /// The open connections, by id.
     connections: BTreeMap<u64, Connection>,
 }
 
 /// One direction of a connection.
 #[derive(Debug)]
 struct Connection {
-    /// Whether this direction leads to the endpoint that opened the connection.
+    /// True if this direction leads to the endpoint that opened the connection.
     carries_responses: bool,
-    /// The flows that replace the link's flow.
+    /// Overrides of the link's flow.
     overrides: Overlapping<Flow>,
     /// The flow that currently applies to this direction.
     flow: watch::Sender<Flow>,
@@ -48,12 +48,12 @@ struct Connection {
 /// Identifies one direction of an open connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HalfConnection<E> {
-    /// The number of the connection, which both directions share.
-    pub(crate) number: u64,
+    /// The connection id, shared by both directions.
+    pub(crate) id: u64,
     /// The link: the sender and the receiver.
     pub(crate) link: (E, E),
-    /// Whether the receiver opened the connection, so that this direction carries responses.
-    pub(crate) answers: bool,
+    /// True if the receiver opened the connection, so that this direction carries responses.
+    pub(crate) carries_responses: bool,
 }
 
 /// A guard that undoes [`Links::override_flow`] when it is dropped.
@@ -62,14 +62,13 @@ pub(crate) struct HalfConnection<E> {
 pub(crate) struct FlowOverride<E: Clone + Ord> {
     links: Links<E>,
     half: HalfConnection<E>,
-    number: Option<u64>,
+    id: Option<u64>,
 }
 
 impl<E: Clone + Ord> Drop for FlowOverride<E> {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
-            self.links
-                .change_overrides(&self.half, |overrides| overrides.end(number));
+        if let Some(id) = self.id {
+            self.links.change_overrides(&self.half, |overrides| overrides.end(id));
         }
     }
 }
@@ -77,7 +76,7 @@ impl<E: Clone + Ord> Drop for FlowOverride<E> {
 impl<E> Default for Links<E> {
     fn default() -> Self {
         let links = BTreeMap::new();
-        Self(Arc::new(Mutex::new(State { links, next: 0 })))
+        Self(Arc::new(Mutex::new(State { links, next_id: 0 })))
     }
 }
 
@@ -85,50 +84,50 @@ impl<E: Clone + Ord> Links<E> {
     /// Adds a connection, and returns the flows of its two directions.
     pub(crate) fn open(&self, from: &E, to: &E) -> (watch::Receiver<Flow>, watch::Receiver<Flow>) {
         let mut state = self.lock();
-        let number = state.next;
-        state.next += 1;
-        let mut open = |from: &E, to: &E, answers: bool| {
+        let id = state.next_id;
+        state.next_id += 1;
+        let mut open = |from: &E, to: &E, carries_responses: bool| {
             let link = state.links.entry((from.clone(), to.clone())).or_default();
             link.remove_closed();
             let (sender, flow) = watch::channel(link.flow.clone());
             let connection = Connection {
-                carries_responses: answers,
+                carries_responses,
                 overrides: Overlapping::default(),
                 flow: sender,
             };
-            link.connections.insert(number, connection);
+            link.connections.insert(id, connection);
             flow
         };
         (open(from, to, false), open(to, from, true))
     }
 
-    /// Returns the directions of all open connections on the selected links.
-    pub(crate) fn half_connections(&self, chosen: impl Fn(&E, &E) -> bool) -> Vec<HalfConnection<E>> {
+    /// Returns the open half-connections on the links that match `filter`.
+    pub(crate) fn half_connections(&self, filter: impl Fn(&E, &E) -> bool) -> Vec<HalfConnection<E>> {
         let mut state = self.lock();
-        let links = state.links.iter_mut().filter(|((from, to), _)| chosen(from, to));
+        let links = state.links.iter_mut().filter(|((from, to), _)| filter(from, to));
         links
             .flat_map(|(ends, link)| {
                 link.remove_closed();
-                let half_connection = |(number, connection): (&u64, &Connection)| HalfConnection {
-                    number: *number,
+                let half_connection = |(id, connection): (&u64, &Connection)| HalfConnection {
+                    id: *id,
                     link: ends.clone(),
-                    answers: connection.carries_responses,
+                    carries_responses: connection.carries_responses,
                 };
                 link.connections.iter().map(half_connection).collect::<Vec<_>>()
             })
             .collect()
     }
 
-    /// Overrides the flow of one direction of a connection until the result is dropped. The latest override applies.
+    /// Overrides the flow of a half-connection until the returned guard is dropped. The most recent override wins.
     pub(crate) fn override_flow(&self, half: HalfConnection<E>, flow: Flow) -> FlowOverride<E> {
         FlowOverride {
-            number: self.change_overrides(&half, |overrides| overrides.begin(flow)),
+            id: self.change_overrides(&half, |overrides| overrides.begin(flow)),
             links: self.clone(),
             half,
         }
     }
 
-    /// Returns the result of `change`, or `None` if the connection has been closed.
+    /// Applies `change` to a half-connection's overrides. Returns `None` if the connection no longer exists.
     fn change_overrides<T>(
         &self,
         half: &HalfConnection<E>,
@@ -136,7 +135,7 @@ impl<E: Clone + Ord> Links<E> {
     ) -> Option<T> {
         let mut state = self.lock();
         let link = state.links.get_mut(&half.link)?;
-        let connection = link.connections.get_mut(&half.number)?;
+        let connection = link.connections.get_mut(&half.id)?;
         let result = change(&mut connection.overrides);
         connection.update(&link.flow);
         Some(result)
@@ -147,7 +146,7 @@ impl<E: Clone + Ord> Links<E> {
         self.lock().links.entry(link).or_default().change(change);
     }
 
-    /// Returns whether bytes pass from one endpoint to the other, even if only slowly or intermittently.
+    /// Returns true if bytes pass from one endpoint to the other, even if only slowly or intermittently.
     pub(crate) fn passes(&self, from: E, to: E) -> bool {
         let passes = |link: &Link| link.flow.pass == Pass::Open || link.flow.flaps;
         self.lock().links.get(&(from, to)).is_none_or(passes)
@@ -182,7 +181,7 @@ impl Link {
 }
 
 impl Connection {
-    /// Updates the flow that applies. Cuts and resets of the link take precedence over the connection's own flow.
+    /// Recomputes the effective flow. Link cuts and resets take precedence over the connection's overrides.
     fn update(&self, link: &Flow) {
         let mut flow = link.clone();
         if let Some(own_flow) = self.overrides.current().filter(|_| link.pass != Pass::Cut) {
@@ -223,7 +222,7 @@ mod tests {
         let (other, _back) = links.open(&"a", &"b");
         let halves = links.half_connections(|from, _| *from == "a");
         assert_eq!(halves.len(), 2);
-        assert!(halves.iter().all(|half_connection| !half_connection.answers));
+        assert!(halves.iter().all(|half_connection| !half_connection.carries_responses));
         let _guard = links.override_flow(halves[0].clone(), held());
         assert_eq!((one.borrow().pass, other.borrow().pass), (Pass::Held, Pass::Open));
         links.change(("a", "b"), |flow| flow.pass = Pass::Held);

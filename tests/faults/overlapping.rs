@@ -1,32 +1,32 @@
-//! Overlapping faults of one kind at one place: the most recent one applies, until all have ended.
+//! Tracks overlapping faults of the same kind on the same target. The most recent active fault wins.
 
 /// The active faults, in the order in which they began.
 #[derive(Clone, Debug)]
 pub(crate) struct Overlapping<T> {
-    last_number: u64,
+    last_id: u64,
     active: Vec<(u64, T)>,
 }
 
 impl<T> Default for Overlapping<T> {
     fn default() -> Self {
         Self {
-            last_number: 0,
+            last_id: 0,
             active: Vec::new(),
         }
     }
 }
 
 impl<T> Overlapping<T> {
-    /// Begins a fault. Returns the number with which [`Overlapping::end`] ends it.
+    /// Begins a fault. Returns an id for [`Overlapping::end`].
     pub(crate) fn begin(&mut self, fault: T) -> u64 {
-        self.last_number += 1;
-        self.active.push((self.last_number, fault));
-        self.last_number
+        self.last_id += 1;
+        self.active.push((self.last_id, fault));
+        self.last_id
     }
 
-    /// Ends the fault with this number.
-    pub(crate) fn end(&mut self, number: u64) {
-        self.active.retain(|(other, _)| *other != number);
+    /// Ends the fault with this id.
+    pub(crate) fn end(&mut self, id: u64) {
+        self.active.retain(|(other, _)| *other != id);
     }
 
     /// Ends all faults.

@@ -1,4 +1,4 @@
-//! The command `faults simulate`: chooses the seeds, prints the progress and the result, and updates the ledger.
+//! The `faults simulate` command. Picks the seeds, prints progress and results, and updates the ledger.
 
 #![allow(
     clippy::print_stdout,
@@ -49,25 +49,25 @@ pub(crate) struct Arguments {
 pub(crate) fn main(arguments: &Arguments) -> ExitCode {
     // Each seed runs in the binary `simulation`, which cargo builds next to this one.
     let program = match std::env::current_exe() {
-        Ok(this) => this.with_file_name("simulation"),
+        Ok(exe) => exe.with_file_name("simulation"),
         Err(error) => {
             eprintln!("can't find the path of this program: {error}");
             return ExitCode::from(2);
         }
     };
     let arguments = arguments.clone();
-    let ended = child::with_scratch(move |folders| {
+    let result = child::with_scratch(move |dirs| {
         let campaign = Campaign {
             program,
             seeds: arguments.seeds(),
             seconds: arguments.seconds,
             parallel: arguments.parallel,
             keep: arguments.keep.clone(),
-            folders: folders.clone(),
+            dirs: dirs.clone(),
         };
         simulate(&campaign, arguments.ledger).unwrap_or_else(|error| print_error(&error))
     });
-    ended.unwrap_or_else(|error| print_error(&error))
+    result.unwrap_or_else(|error| print_error(&error))
 }
 
 fn print_error(error: &io::Error) -> ExitCode {
@@ -80,14 +80,14 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
     let Some(first) = campaign.seeds.first() else {
         return Err(io::Error::other("no seeds to simulate: --seeds must be at least 1"));
     };
-    let all = campaign.seeds.len();
+    let total = campaign.seeds.len();
     println!(
-        "simulating {all} seeds, starting at {}, {} in parallel",
+        "simulating {total} seeds, starting at {}, {} in parallel",
         first.number, campaign.parallel
     );
     let summary = run(campaign, |summary| {
-        if summary.seeds % 10 == 0 || summary.seeds == all {
-            println!("[{}/{all}] {}", summary.seeds, summary.line());
+        if summary.seeds % 10 == 0 || summary.seeds == total {
+            println!("[{}/{total}] {}", summary.seeds, summary.line());
         }
     });
     let interrupted = child::is_interrupted();
@@ -96,7 +96,7 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
         let line = Line {
             harness: "simulation",
             seeds: format!("{min}–{max} ({} runs)", summary.seeds),
-            spent: started_at.elapsed(),
+            elapsed: started_at.elapsed(),
             calls: summary.total.calls.values().sum(),
             faults: summary.total.faults.values().sum(),
             skipped: "nothing".to_owned(),
@@ -106,7 +106,7 @@ fn simulate(campaign: &Campaign, ledger: bool) -> io::Result<ExitCode> {
         line.append()?;
     }
     if interrupted {
-        println!("interrupted after {} of {all} seeds", summary.seeds);
+        println!("interrupted after {} of {total} seeds", summary.seeds);
         return Ok(ExitCode::FAILURE);
     }
     Ok(

@@ -1,9 +1,9 @@
-//! The `roster` program for tests with fault injection. It can enable injected bugs and crash points.
+//! A build of the `roster` binary that supports injected bugs and crash points.
 
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    // Enables the fail points in the environment variable `FAILPOINTS` until the process ends.
+    // Enable the failpoints listed in `FAILPOINTS` for the lifetime of the process.
     let _fail_points = fail::FailScenario::setup();
     roster::cli::main()
 }

@@ -1,6 +1,6 @@
-//! Simulates many seeds, each in a process of its own, and sums up their results.
+//! Simulates many seeds, each in its own process, and aggregates the results.
 
-#![allow(clippy::print_stdout, reason = "a failure is printed when it comes")]
+#![allow(clippy::print_stdout, reason = "failures are printed as they occur")]
 
 pub mod child;
 mod summary;
@@ -21,19 +21,19 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
-use self::child::{FAILPOINTS_VAR, Folders};
+use self::child::{FAILPOINTS_VAR, ScratchDirs};
 pub use self::summary::Summary;
 use crate::{
     check::{CheckOptions, Coverage, check},
     history::{HISTORY_FILE, History},
 };
 
-/// The time after which a simulation counts as hanging. On an idle machine, one takes a few seconds.
-const SEED_MAX: Duration = Duration::from_secs(900);
-/// The maximum number of lines of a violation's description that are printed.
+/// The timeout for one simulation, which normally takes a few seconds on an idle machine.
+const SEED_TIMEOUT: Duration = Duration::from_secs(900);
+/// The maximum number of lines printed per violation.
 const DESCRIPTION_LINES: usize = 60;
-/// The exit code of a simulation that couldn't be set up. It says nothing about the simulated cluster.
-pub const NOT_SET_UP: i32 = 2;
+/// The exit code for a simulation that couldn't be set up. This is a harness failure, not a violation.
+pub const SETUP_FAILED: i32 = 2;
 
 /// The result of one seed, which its process prints as a line of JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,25 +48,25 @@ pub struct Report {
     pub events: u64,
     /// The simulated time in milliseconds.
     pub simulated_ms: u64,
-    /// The number of committed log records.
+    /// The number of committed log entries.
     pub committed: u64,
-    /// The number of leaderships.
+    /// The number of elections won.
     pub leaders: u64,
-    /// The number of snapshots that a node sent to another.
+    /// The number of snapshot transfers between nodes.
     pub snapshots_sent: u64,
-    /// The number of syncs of all disks.
+    /// The total number of disk syncs.
     pub syncs: u64,
-    /// The time that a healthy majority needed to commit a command after the faults, in milliseconds.
+    /// The time it took a healthy majority to commit a command after the faults, in milliseconds.
     pub recovered_ms: Option<u64>,
     /// The number of faults of each kind.
     pub faults: BTreeMap<String, u64>,
     /// The number of calls with each result.
     pub calls: BTreeMap<String, u64>,
-    /// The number of things that each checker checked.
+    /// The number of checks performed by each checker.
     pub checked: BTreeMap<String, u64>,
-    /// Counts of events that must occur in some seed, so that a campaign proves anything.
+    /// Coverage counters. Each event must occur in at least one seed of a campaign.
     pub seen: BTreeMap<String, u64>,
-    /// Whether a violation ended the run early. The checkers then can't be used on its history.
+    /// True if a violation aborted the run, leaving an incomplete history that can't be checked.
     pub aborted: bool,
     /// The violations: the name of the checker and a description.
     pub violations: Vec<(String, String)>,
@@ -75,7 +75,7 @@ pub struct Report {
 /// A seed and the size of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed {
-    /// The seed of all random choices.
+    /// The seed for all random choices.
     pub number: u64,
     /// The number of nodes: 3 or 5.
     pub nodes: usize,
@@ -95,7 +95,7 @@ pub struct Campaign {
     /// The directory in which the histories of failed seeds are kept.
     pub keep: Option<PathBuf>,
     /// The directories for temporary files.
-    pub folders: Folders,
+    pub dirs: ScratchDirs,
 }
 
 impl Seed {
@@ -136,16 +136,16 @@ pub fn run(campaign: &Campaign, progress: impl Fn(&Summary) + Sync) -> Summary {
     summary.into_inner().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Simulates one seed in a process of its own and checks its history.
+/// Simulates one seed in its own process and checks its history.
 fn simulate_and_check(campaign: &Campaign, seed: Seed) -> io::Result<Report> {
-    // Bugs can be injected by hand into a whole campaign, through the environment.
+    // Pass `FAILPOINTS` through, so that a developer can run a whole campaign with injected bugs.
     let injected_bugs = std::env::var(FAILPOINTS_VAR).ok();
     let seed_run = run_seed(
         &campaign.program,
         seed,
         campaign.seconds,
         0,
-        &campaign.folders,
+        &campaign.dirs,
         injected_bugs.as_deref(),
     )?;
     let mut report = seed_run.report;
@@ -170,27 +170,24 @@ pub struct SeedRun {
     pub report: Report,
     /// The recorded history, if the run got that far.
     pub history: Option<PathBuf>,
-    /// Keeps the directory that contains the history.
-    _folder: TempDir,
+    /// Keeps the history's temporary directory alive.
+    _dir: TempDir,
 }
 
-/// Simulates one seed with only the bugs in `injected_bugs` injected. This function doesn't check the history.
+/// Simulates one seed with exactly the bugs in `injected_bugs` enabled. Doesn't check the history.
 ///
 /// # Errors
-/// The simulation couldn't be set up, or this program was interrupted. Neither says anything about the seed.
+/// The simulation couldn't be set up, or this process was interrupted. Neither means that the seed failed.
 pub fn run_seed(
     program: &Path,
     seed: Seed,
     seconds: u64,
     delays: u32,
-    folders: &Folders,
+    dirs: &ScratchDirs,
     injected_bugs: Option<&str>,
 ) -> io::Result<SeedRun> {
-    let (folder, memory) = (
-        tempfile::tempdir_in(&folders.disk)?,
-        tempfile::tempdir_in(&folders.memory)?,
-    );
-    let history = folder.path().join(HISTORY_FILE);
+    let (dir, memory) = (tempfile::tempdir_in(&dirs.disk)?, tempfile::tempdir_in(&dirs.memory)?);
+    let history = dir.path().join(HISTORY_FILE);
     let mut command = child::command(program, Signal::KILL);
     command
         .args(["--seed", &seed.number.to_string()])
@@ -203,7 +200,7 @@ pub fn run_seed(
         .arg(memory.path())
         .env_remove(FAILPOINTS_VAR)
         .envs(injected_bugs.map(|bugs| (FAILPOINTS_VAR, bugs)));
-    let program_output = child::run_to_end(&mut command, folder.path(), SEED_MAX)?;
+    let program_output = child::run_to_end(&mut command, dir.path(), SEED_TIMEOUT)?;
     let reported = program_output
         .output
         .lines()
@@ -213,15 +210,20 @@ pub fn run_seed(
         (None, None) => failed_report(
             seed,
             "hang",
-            &format!("after {SEED_MAX:?}: {}", program_output.describe_end(DESCRIPTION_LINES)),
+            &format!(
+                "after {SEED_TIMEOUT:?}: {}",
+                program_output.describe_exit(DESCRIPTION_LINES)
+            ),
         ),
-        (None, Some(Some(NOT_SET_UP))) => return Err(io::Error::other(program_output.describe_end(DESCRIPTION_LINES))),
-        (None, Some(_)) => failed_report(seed, "panic", &program_output.describe_end(DESCRIPTION_LINES)),
+        (None, Some(Some(SETUP_FAILED))) => {
+            return Err(io::Error::other(program_output.describe_exit(DESCRIPTION_LINES)));
+        }
+        (None, Some(_)) => failed_report(seed, "panic", &program_output.describe_exit(DESCRIPTION_LINES)),
     };
     Ok(SeedRun {
         report,
         history: history.exists().then_some(history),
-        _folder: folder,
+        _dir: dir,
     })
 }
 
@@ -230,7 +232,8 @@ fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
     let history = History::read(history).map_err(io::Error::other)?;
     let checked = match std::panic::catch_unwind(|| check(&history, &CheckOptions::in_simulated_time())) {
         Ok(checked) => checked,
-        // The panic hook has printed the place. The cause may be the very violation that the checker looks for.
+        // Fail the seed, because a real violation may have caused the panic. The panic hook has already printed the
+        // location.
         Err(_panicked) => {
             let description = "a checker panicked".to_owned();
             report.violations.push(("check".to_owned(), description));
@@ -250,7 +253,7 @@ fn check_history(report: &mut Report, history: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the events that a campaign must contain, under the names that `summary.rs` requires.
+/// Returns the coverage counters, under the names that `summary.rs` expects.
 fn required_events(coverage: &Coverage) -> [(String, u64); 9] {
     [
         ("expired leases", coverage.expiries),

@@ -1,8 +1,7 @@
-//! Simulates one seed, in a process of its own: `simulation --seed 7 --nodes 5`.
+//! Simulates one seed, in its own process: `simulation --seed 7 --nodes 5`.
 //!
-//! Linking this binary overrides `getrandom` and `clock_gettime` for the whole process, so that hash maps, random
-//! numbers and clocks are derived from the seed. It is therefore separate from `faults simulate`, which starts it for
-//! each seed.
+//! This binary overrides `getrandom` and `clock_gettime` process-wide, so that hash maps, random numbers and clocks are
+//! deterministic. That is why it is separate from `faults simulate`, which spawns it once per seed.
 
 #![allow(clippy::print_stdout, reason = "the result is printed as a line of JSON")]
 
@@ -40,7 +39,7 @@ use simulate::child::Scratch;
 /// Simulates one cluster under faults and prints a report
 #[derive(Clone, Debug, Parser)]
 struct Arguments {
-    /// Seed of all random choices
+    /// Seed for all random choices
     #[arg(long)]
     seed: u64,
     /// Number of nodes
@@ -52,7 +51,7 @@ struct Arguments {
     /// Length of the phase with random faults, in simulated seconds
     #[arg(long, default_value_t = 12)]
     seconds: u64,
-    /// Minimum number of times that messages are delayed after that phase, without any other fault
+    /// Minimum number of message delay rounds after the random faults
     #[arg(long, default_value_t = 0)]
     delays: u32,
     /// Write the history to this file
@@ -61,12 +60,12 @@ struct Arguments {
     /// Write every event of the trace to this file
     #[arg(long)]
     trace: Option<PathBuf>,
-    /// Directory for the nodes' snapshots, which the caller removes (default: a temporary one)
+    /// Directory for the nodes' snapshots; not removed on exit (default: a temporary directory)
     #[arg(long)]
     folder: Option<PathBuf>,
 }
 
-/// The stack size of the simulating thread, which is the default of a main thread.
+/// The stack size of the simulation thread, matching the main thread's default.
 const STACK_BYTES: usize = 8 << 20;
 
 fn main() -> ExitCode {
@@ -81,21 +80,21 @@ fn main() -> ExitCode {
     let scratch = arguments.folder.is_none().then(Scratch::new).transpose();
     let scratch = match scratch {
         Ok(scratch) => scratch,
-        Err(error) => return not_set_up(&error.to_string()),
+        Err(error) => return setup_failed(&error.to_string()),
     };
-    let own = scratch.as_ref().map(|scratch| scratch.folders().memory);
-    let folder = arguments.folder.clone().or(own).unwrap_or_default();
-    // In builds with the feature `failpoints`, this switches on the bugs that `FAILPOINTS` names.
+    let temp_dir = scratch.as_ref().map(|scratch| scratch.dirs().memory);
+    let dir = arguments.folder.clone().or(temp_dir).unwrap_or_default();
+    // With the `failpoints` feature, this enables the bugs listed in `FAILPOINTS`.
     let _scenario = fail::FailScenario::setup();
     // From here on, randomness and time are simulated for the whole process.
     mad_turmoil::rand::set_rng(StdRng::seed_from_u64(arguments.seed));
     let _simulated_clocks = mad_turmoil::time::SimClocksGuard::init();
-    // A thread chooses the keys of its hash maps when it creates the first one. The main thread already has keys from
-    // the system, so simulate in a new thread, whose keys come from the seed.
-    let simulating = thread::Builder::new().stack_size(STACK_BYTES);
-    let simulated = simulating.spawn(move || one_seed(&arguments, folder));
-    let ended = simulated.map(thread::JoinHandle::join);
-    match ended {
+    // Hash map keys are initialized once per thread. The main thread already got its keys from the OS, so run the
+    // simulation on a new thread, whose keys come from the seed.
+    let builder = thread::Builder::new().stack_size(STACK_BYTES);
+    let handle = builder.spawn(move || simulate_seed(&arguments, dir));
+    let result = handle.map(thread::JoinHandle::join);
+    match result {
         Ok(Ok(Ok(report))) => {
             println!(
                 "{}",
@@ -107,23 +106,23 @@ fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         }
-        Ok(Ok(Err(problem))) => not_set_up(&problem),
+        Ok(Ok(Err(problem))) => setup_failed(&problem),
         // The panic hook has printed the reason.
         Ok(Err(_panicked)) => ExitCode::from(PANICKED),
-        Err(error) => not_set_up(&error.to_string()),
+        Err(error) => setup_failed(&error.to_string()),
     }
 }
 
 /// The exit code of a Rust program whose main thread panics.
 const PANICKED: u8 = 101;
 
-fn not_set_up(problem: &str) -> ExitCode {
+fn setup_failed(problem: &str) -> ExitCode {
     println!("{problem}");
-    u8::try_from(simulate::NOT_SET_UP).map_or(ExitCode::FAILURE, ExitCode::from)
+    u8::try_from(simulate::SETUP_FAILED).map_or(ExitCode::FAILURE, ExitCode::from)
 }
 
 /// Simulates the seed on the current thread.
-fn one_seed(arguments: &Arguments, folder: PathBuf) -> Result<simulate::Report, String> {
+fn simulate_seed(arguments: &Arguments, dir: PathBuf) -> Result<simulate::Report, String> {
     let plan = sim::Plan {
         seed: arguments.seed,
         nodes: arguments.nodes,
@@ -131,7 +130,7 @@ fn one_seed(arguments: &Arguments, folder: PathBuf) -> Result<simulate::Report, 
         safety: Duration::from_secs(arguments.seconds),
         delays: arguments.delays,
         trace: arguments.trace.clone(),
-        folder,
+        dir,
     };
     let outcome = sim::simulate(&plan)?;
     let report = outcome.report(&plan);

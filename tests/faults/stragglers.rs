@@ -1,9 +1,8 @@
-//! Delivers old messages to a leader while it can't receive new ones, so that a deposed leader may take old responses
-//! for current ones.
+//! Delivers old messages to an isolated leader, to test whether a deposed leader mistakes stale responses for current
+//! ones.
 //!
-//! At first, everything that other nodes send to the leader is held, and soon also everything that it sends to them.
-//! The others elect a new leader. Then the old connections are released, one direction at a time, while new ones stay
-//! held.
+//! The fault first holds the leader's incoming traffic, and shortly afterwards its outgoing traffic. The other nodes
+//! elect a new leader. The old connections are then released one direction at a time, while new ones stay held.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -14,22 +13,22 @@ use crate::{
     links::{FlowOverride, HalfConnection, Links},
 };
 
-/// The duration of the fault. A node closes a connection after 2.5 s of silence.
+/// The duration of the fault, just under the 2.5 s of silence after which a node closes a connection.
 pub(crate) const DURATION: Duration = Duration::from_millis(2_450);
-/// The time after which the node's own messages are held. Until then, the others acknowledge what it sends.
+/// The delay before outgoing traffic is held too. Until then, peers keep responding, and their responses pile up.
 const HOLD_OUTGOING_AT_MS: std::ops::Range<u64> = 30..100;
-/// The time at which the others' responses reach the node: about when a new leader has been elected, or later.
+/// The delay before the held responses are released, which is around or after the election of a new leader.
 const RELEASE_RESPONSES_AT_MS: std::ops::Range<u64> = 700..2_300;
-/// The time at which everything else arrives. It comes last, because it tells the node of the new leader.
+/// The delay before all other held traffic is released. It comes last because it reveals the new leader.
 const RELEASE_REST_AT_MS: std::ops::Range<u64> = 2_200..2_400;
 
-/// One such fault. Dropping it ends the fault.
+/// An active straggler fault. Dropping it ends the fault.
 #[derive(Debug)]
 pub(crate) struct Stragglers<E: Clone + Ord> {
     links: Links<E>,
-    /// The links to the node, and those from it.
+    /// The node's incoming and outgoing links.
     held: [Vec<(E, E)>; 2],
-    /// The next steps, with their times since the beginning.
+    /// The remaining steps, with their offsets from the start of the fault.
     steps: VecDeque<(Duration, Step<E>)>,
     released: Vec<FlowOverride<E>>,
 }
@@ -49,8 +48,8 @@ impl<E: Clone + Ord> Stragglers<E> {
         let mut steps = vec![(at(HOLD_OUTGOING_AT_MS), Step::HoldOutgoing)];
         let old = links.half_connections(|a, b| (a == node && others.contains(b)) || (b == node && others.contains(a)));
         steps.extend(old.into_iter().map(|half| {
-            let answers = half.answers && half.link.1 == *node;
-            let when = if answers {
+            let carries_responses = half.carries_responses && half.link.1 == *node;
+            let when = if carries_responses {
                 RELEASE_RESPONSES_AT_MS
             } else {
                 RELEASE_REST_AT_MS
@@ -68,14 +67,14 @@ impl<E: Clone + Ord> Stragglers<E> {
         stragglers
     }
 
-    /// Returns the time of the next step, counted from the beginning.
+    /// Returns the offset of the next step from the start of the fault.
     pub(crate) fn next_at(&self) -> Option<Duration> {
         self.steps.front().map(|(at, _)| *at)
     }
 
-    /// Takes all steps that are due after this time since the beginning.
-    pub(crate) fn advance(&mut self, since: Duration) {
-        while let Some((_, step)) = self.steps.pop_front_if(|(at, _)| *at <= since) {
+    /// Runs all steps that are due, given the time elapsed since the fault began.
+    pub(crate) fn advance(&mut self, elapsed: Duration) {
+        while let Some((_, step)) = self.steps.pop_front_if(|(at, _)| *at <= elapsed) {
             match step {
                 Step::HoldOutgoing => self.hold(1),
                 Step::Release(half) => {

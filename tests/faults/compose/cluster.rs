@@ -22,22 +22,22 @@ use crate::{
     traffic::{Target, node_sample, node_status},
 };
 
-/// The interval between two samples of a node's status.
-const SAMPLE_EVERY: Duration = Duration::from_millis(200);
+/// The interval between status samples of a node.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout of a status request.
-const STATUS_MAX: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The distance between the newest applied index and the one at which the state hashes are compared. It is short, so
-/// that the nodes reach that index soon.
-const HASH_AHEAD: i64 = 5;
-const HASH_MAX: Duration = Duration::from_secs(5);
-const HASH_TRIES: u32 = 10;
+/// State hashes are compared this many entries past the highest applied index. The margin is small so that the nodes
+/// get there quickly.
+const HASH_INDEX_MARGIN: i64 = 5;
+const HASH_TIMEOUT: Duration = Duration::from_secs(5);
+const HASH_ATTEMPTS: u32 = 10;
 
 /// The nodes of a compose project.
 pub(super) struct Cluster {
     pub(super) project: Project,
     nodes: usize,
-    /// The number of times that each node was started.
+    /// The number of times each node was started.
     starts: Vec<Arc<AtomicU32>>,
 }
 
@@ -54,7 +54,7 @@ impl Cluster {
         (0..self.nodes).collect()
     }
 
-    /// Counts a start of a node. Must be called right before or after the start.
+    /// Increments a node's start count. Call this immediately before or after starting the node.
     pub(super) fn count_start(&self, node: usize) {
         self.starts[node].fetch_add(1, Ordering::SeqCst);
     }
@@ -88,11 +88,11 @@ impl Cluster {
         let requests = self
             .all()
             .into_iter()
-            .map(|node| node_status(&target, node, STATUS_MAX));
+            .map(|node| node_status(&target, node, STATUS_TIMEOUT));
         join_all(requests).await.into_iter().map(Result::ok).collect()
     }
 
-    /// Returns the node that claims to lead in the highest term.
+    /// Returns the node that reports itself as leader, preferring the highest term.
     pub(super) async fn leader(&self) -> Option<usize> {
         let statuses = self.statuses().await;
         let leaders = statuses.iter().enumerate().filter_map(|(node, status)| {
@@ -102,14 +102,14 @@ impl Cluster {
         leaders.max().map(|(_, node)| node)
     }
 
-    /// Waits until each of these nodes answers a linearizable list. If one doesn't, returns its name and its last
+    /// Waits until each of `nodes` serves a linearizable list. On timeout, returns the failing node's name and last
     /// error.
-    pub(super) async fn wait_ready(&self, nodes: &[usize], within: Duration) -> Result<(), String> {
-        let deadline = Instant::now() + within;
+    pub(super) async fn wait_ready(&self, nodes: &[usize], time_limit: Duration) -> Result<(), String> {
+        let deadline = Instant::now() + time_limit;
         for &node in nodes {
             while let Err(reason) = self.is_ready(node).await {
                 if Instant::now() >= deadline {
-                    return Err(format!("{} did not answer within {within:?}: {reason}", name(node)));
+                    return Err(format!("{} was not ready within {time_limit:?}: {reason}", name(node)));
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -117,7 +117,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns an error if the node doesn't answer a linearizable list.
+    /// Returns an error unless the node serves a linearizable list.
     pub(super) async fn is_ready(&self, node: usize) -> Result<(), String> {
         let selector = v1::Selector {
             scope: Some(Scope::AllServices(true)),
@@ -128,9 +128,9 @@ impl Cluster {
             page_size: 1,
             ..v1::ListRequest::default()
         });
-        request.set_timeout(STATUS_MAX * 2);
+        request.set_timeout(STATUS_TIMEOUT * 2);
         let mut registry = v1::registry_client::RegistryClient::new(self.channel(node));
-        match timeout(STATUS_MAX * 2, registry.list(request)).await {
+        match timeout(STATUS_TIMEOUT * 2, registry.list(request)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) => Err(status.message().to_owned()),
             Err(_elapsed) => Err("no response".to_owned()),
@@ -139,43 +139,45 @@ impl Cluster {
 
     /// Returns the state hashes of all nodes at one log index, or the last error if there was no common index.
     pub(super) async fn state_hashes(&self) -> Result<Vec<v1::GetStateHashResponse>, String> {
-        let mut last = "no node returned its status".to_owned();
-        for _ in 0..HASH_TRIES {
-            let newest = self.newest().await;
-            let Some(at_index) = newest.map(|newest| newest + HASH_AHEAD) else {
+        let mut last_error = "no node returned its status".to_owned();
+        for _ in 0..HASH_ATTEMPTS {
+            let max_applied = self.max_applied().await;
+            let Some(at_index) = max_applied.map(|max_applied| max_applied + HASH_INDEX_MARGIN) else {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
             let requests = self.all().into_iter().map(|node| {
                 let mut client = ClusterClient::new(self.channel(node));
-                async move { timeout(HASH_MAX, client.get_state_hash(GetStateHashRequest { at_index })).await }
+                async move { timeout(HASH_TIMEOUT, client.get_state_hash(GetStateHashRequest { at_index })).await }
             });
             let mut hashes = Vec::new();
             for response in join_all(requests).await {
                 match response {
                     Ok(Ok(response)) => hashes.push(response.into_inner()),
-                    Ok(Err(status)) => last = status.message().to_owned(),
-                    Err(_elapsed) => last = format!("no state hash at index {at_index} within {HASH_MAX:?}"),
+                    Ok(Err(status)) => last_error = status.message().to_owned(),
+                    Err(_elapsed) => last_error = format!("no state hash at index {at_index} within {HASH_TIMEOUT:?}"),
                 }
             }
             if hashes.len() == self.nodes {
                 return Ok(hashes);
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    /// Waits until all nodes have applied the newest applied index, and returns it.
-    pub(super) async fn applied_everywhere(&self, within: Duration) -> Option<u64> {
-        let deadline = Instant::now() + within;
-        let newest = self.newest().await?;
+    /// Waits for all nodes to catch up to the highest applied index, and returns that index.
+    pub(super) async fn wait_all_applied(&self, time_limit: Duration) -> Option<u64> {
+        let deadline = Instant::now() + time_limit;
+        let max_applied = self.max_applied().await?;
         loop {
             let statuses = self.statuses().await;
-            let has_it = |status: &Option<v1::GetNodeStatusResponse>| {
-                status.as_ref().is_some_and(|status| status.applied_index >= newest)
+            let caught_up = |status: &Option<v1::GetNodeStatusResponse>| {
+                status
+                    .as_ref()
+                    .is_some_and(|status| status.applied_index >= max_applied)
             };
-            if statuses.iter().all(has_it) {
-                return u64::try_from(newest).ok();
+            if statuses.iter().all(caught_up) {
+                return u64::try_from(max_applied).ok();
             }
             if Instant::now() >= deadline {
                 return None;
@@ -184,26 +186,31 @@ impl Cluster {
         }
     }
 
-    async fn newest(&self) -> Option<i64> {
+    async fn max_applied(&self) -> Option<i64> {
         let statuses = self.statuses().await;
         statuses.iter().flatten().map(|status| status.applied_index).max()
     }
 
-    /// Records the status of a node periodically, until the result is dropped.
+    /// Periodically records a node's status until the returned handle is dropped.
     pub(super) fn sample(&self, node: usize, recorder: Recorder) -> AbortOnDropHandle<()> {
-        let (target, lives) = (self.target(), Arc::clone(&self.starts[node]));
+        let (target, starts) = (self.target(), Arc::clone(&self.starts[node]));
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
-                let (sent, life) = (recorder.now(), lives.load(Ordering::SeqCst));
-                let response = node_status(&target, node, STATUS_MAX).await;
-                // A response that spans a restart may come from either process.
+                let (sent, start_count) = (recorder.now(), starts.load(Ordering::SeqCst));
+                let response = node_status(&target, node, STATUS_TIMEOUT).await;
+                // Discard the sample if the node restarted during the request: either process could have sent it.
                 if let Ok(status) = response
-                    && lives.load(Ordering::SeqCst) == life
+                    && starts.load(Ordering::SeqCst) == start_count
                 {
-                    let sample = node_sample(&name(node), (sent, recorder.now()), status, life.saturating_sub(1));
+                    let sample = node_sample(
+                        &name(node),
+                        (sent, recorder.now()),
+                        status,
+                        start_count.saturating_sub(1),
+                    );
                     recorder.record(Event::Sample(sample));
                 }
-                sleep(SAMPLE_EVERY).await;
+                sleep(SAMPLE_INTERVAL).await;
             }
         }))
     }
@@ -211,6 +218,6 @@ impl Cluster {
     fn channel(&self, node: usize) -> Channel {
         let uri = format!("http://127.0.0.1:{}", self.project.port(node));
         let endpoint = Endpoint::from_shared(uri).expect("an IP address and a port make a valid URI");
-        endpoint.connect_timeout(STATUS_MAX).connect_lazy()
+        endpoint.connect_timeout(STATUS_TIMEOUT).connect_lazy()
     }
 }

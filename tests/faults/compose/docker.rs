@@ -1,4 +1,4 @@
-//! Runs the Docker commands that start, disturb and remove the compose project.
+//! Wraps the Docker commands that manage the compose project and inject faults into it.
 
 use std::{
     ffi::OsString,
@@ -10,11 +10,11 @@ use std::{
 use crate::processes::shell;
 
 /// The data directory in a container.
-const DATA: &str = "/var/lib/roster";
-/// The time that a container has to stop, which is longer than a node needs.
-const STOP_S: &str = "15";
-/// The name of the volume that holds the data of a wiped node.
-const SAVED: &str = "saved";
+const DATA_DIR: &str = "/var/lib/roster";
+/// The grace period for stopping a container, in seconds. It exceeds the node's own shutdown timeout.
+const STOP_TIMEOUT_S: &str = "15";
+/// The name of the volume that backs up a node's data during a wipe.
+const BACKUP_VOLUME: &str = "saved";
 
 /// A compose project with its own name and ports. Cheap to clone. All methods block.
 #[derive(Clone, Debug)]
@@ -28,11 +28,10 @@ pub(super) struct Project {
 }
 
 impl Project {
-    /// Creates a project with the nodes n1, n2 and so on, whose client ports are published on free ports of this
-    /// machine.
+    /// Creates a project with nodes n1, n2 and so on, whose client ports are published on free host ports.
     ///
-    /// Returns an error if Compose or the image is missing, or if a project of this name exists, because it may be in
-    /// use.
+    /// Returns an error if Compose or the image is missing, or if the name is taken, since someone else may be using
+    /// that project.
     pub(super) fn new(name: String, file: &Path, image: &str, nodes: usize) -> io::Result<Self> {
         let command = if shell::run("docker", &["compose", "version"]).is_ok() {
             vec!["docker", "compose"]
@@ -41,9 +40,9 @@ impl Project {
             vec!["docker-compose"]
         };
         shell::run("docker", &["image", "inspect", image])?;
-        let of_project = format!("label=com.docker.compose.project={name}");
-        let containers = shell::run("docker", &["ps", "-aq", "--filter", &of_project])?;
-        let volumes = shell::run("docker", &["volume", "ls", "-q", "--filter", &of_project])?;
+        let project_filter = format!("label=com.docker.compose.project={name}");
+        let containers = shell::run("docker", &["ps", "-aq", "--filter", &project_filter])?;
+        let volumes = shell::run("docker", &["volume", "ls", "-q", "--filter", &project_filter])?;
         if !containers.trim().is_empty() || !volumes.trim().is_empty() {
             return Err(io::Error::other(format!("the compose project {name} already exists")));
         }
@@ -56,7 +55,7 @@ impl Project {
         })
     }
 
-    /// Returns the port of this machine at which clients reach a node.
+    /// Returns the host port on which a node serves clients.
     pub(super) fn port(&self, node: usize) -> u16 {
         self.ports[node]
     }
@@ -72,42 +71,42 @@ impl Project {
             .map(drop)
     }
 
-    /// Stops and removes the containers and the network. With `volumes`, removes the data, too.
+    /// Stops and removes the containers and the network. Also removes the data if `volumes` is true.
     pub(super) fn down(&self, volumes: bool) -> io::Result<()> {
-        let mut arguments = vec!["down", "--timeout", STOP_S];
+        let mut arguments = vec!["down", "--timeout", STOP_TIMEOUT_S];
         if volumes {
             arguments.push("--volumes");
-            shell::run("docker", &["volume", "rm", "--force", &self.volume(SAVED)])?;
+            shell::run("docker", &["volume", "rm", "--force", &self.volume(BACKUP_VOLUME)])?;
         }
         self.compose(&arguments).map(drop)
     }
 
-    /// Stops nodes with SIGTERM, and waits until they have ended.
+    /// Stops nodes with SIGTERM and waits for them to exit.
     pub(super) fn stop(&self, nodes: &[usize]) -> io::Result<()> {
         let names: Vec<String> = nodes.iter().map(|&node| name(node)).collect();
-        let mut arguments = vec!["stop", "--timeout", STOP_S];
+        let mut arguments = vec!["stop", "--timeout", STOP_TIMEOUT_S];
         arguments.extend(names.iter().map(String::as_str));
         self.compose(&arguments).map(drop)
     }
 
-    /// Removes a node's container and volume, and thereby its data.
+    /// Removes a node's container and data volume.
     pub(super) fn wipe(&self, node: usize) -> io::Result<()> {
         self.compose(&["rm", "--force", "--stop", &name(node)])?;
         shell::run("docker", &["volume", "rm", &self.volume(&name(node))]).map(drop)
     }
 
-    /// Copies the volume of a stopped node to another volume, including owners and times.
+    /// Backs up a stopped node's volume, preserving ownership and timestamps.
     pub(super) fn save(&self, node: usize) -> io::Result<()> {
-        self.copy(&self.volume(&name(node)), &self.volume(SAVED))
+        self.copy(&self.volume(&name(node)), &self.volume(BACKUP_VOLUME))
     }
 
-    /// Copies the saved volume into the empty volume of a node, and removes the saved one.
+    /// Restores the backup into a node's empty volume, then deletes the backup.
     pub(super) fn restore(&self, node: usize) -> io::Result<()> {
-        self.copy(&self.volume(SAVED), &self.volume(&name(node)))?;
-        shell::run("docker", &["volume", "rm", &self.volume(SAVED)]).map(drop)
+        self.copy(&self.volume(BACKUP_VOLUME), &self.volume(&name(node)))?;
+        shell::run("docker", &["volume", "rm", &self.volume(BACKUP_VOLUME)]).map(drop)
     }
 
-    /// Copies a volume, as root in a container, so that the owners of the files needn't exist on this machine.
+    /// Copies a volume. Runs as root in a container, so the files' owners don't have to exist on the host.
     fn copy(&self, from: &str, to: &str) -> io::Result<()> {
         let (from, to) = (format!("{from}:/from:ro"), format!("{to}:/to"));
         let container = ["run", "--rm", "--network", "none", "--user", "0", "--entrypoint", "cp"];
@@ -129,7 +128,7 @@ impl Project {
         shell::run("docker", &["start", &self.container(node)?]).map(drop)
     }
 
-    /// Pauses all processes of a container, or lets them continue.
+    /// Pauses or unpauses a container.
     pub(super) fn pause(&self, node: usize, paused: bool) -> io::Result<()> {
         let verb = if paused { "pause" } else { "unpause" };
         shell::run("docker", &[verb, &self.container(node)?]).map(drop)
@@ -144,18 +143,18 @@ impl Project {
         .map(drop)
     }
 
-    /// Reconnects a container under its old name. Its address may be another.
+    /// Reconnects a container under its old name. Its IP address may change.
     pub(super) fn connect(&self, node: usize) -> io::Result<()> {
         let (alias, container) = (name(node), self.container(node)?);
         let arguments = ["network", "connect", "--alias", &alias, &self.network(), &container];
         shell::run("docker", &arguments).map(drop)
     }
 
-    /// Returns how often a container was restarted automatically, and its last exit code.
+    /// Returns a container's automatic restart count and its last exit code.
     pub(super) fn restarts(&self, node: usize) -> io::Result<(u32, i32)> {
         let format = "{{.RestartCount}} {{.State.ExitCode}}";
-        let told = shell::run("docker", &["inspect", "--format", format, &self.container(node)?])?;
-        let mut numbers = told.split_whitespace();
+        let output = shell::run("docker", &["inspect", "--format", format, &self.container(node)?])?;
+        let mut numbers = output.split_whitespace();
         let mut next = || numbers.next().unwrap_or_default();
         Ok((next().parse().unwrap_or(0), next().parse().unwrap_or(0)))
     }
@@ -167,9 +166,9 @@ impl Project {
         shell::run("sh", &["-c", &script])
     }
 
-    /// Copies a stopped node's data directory to a folder that doesn't exist yet, including owners and times.
+    /// Copies a stopped node's data directory to `to`, which must not exist. Preserves ownership and timestamps.
     pub(super) fn copy_out(&self, node: usize, to: &Path) -> io::Result<()> {
-        let from = format!("{}:{DATA}", self.container(node)?);
+        let from = format!("{}:{DATA_DIR}", self.container(node)?);
         shell::run(
             "docker",
             &[OsString::from("cp"), "--archive".into(), from.into(), to.into()],
@@ -185,21 +184,21 @@ impl Project {
     fn container(&self, node: usize) -> io::Result<String> {
         let filter = |label: &str, value: &str| format!("label=com.docker.compose.{label}={value}");
         let (project, service) = (filter("project", &self.name), filter("service", &name(node)));
-        let found = shell::run("docker", &["ps", "-aq", "--filter", &project, "--filter", &service])?;
-        let id = found.lines().next().map(str::to_owned);
+        let ids = shell::run("docker", &["ps", "-aq", "--filter", &project, "--filter", &service])?;
+        let id = ids.lines().next().map(str::to_owned);
         id.ok_or_else(|| io::Error::other(format!("{} has no container", name(node))))
     }
 
     fn compose(&self, arguments: &[&str]) -> io::Result<String> {
-        let mut words: Vec<OsString> = vec![format!("ROSTER_IMAGE={}", self.image).into()];
+        let mut argv: Vec<OsString> = vec![format!("ROSTER_IMAGE={}", self.image).into()];
         for (node, port) in self.ports.iter().enumerate() {
-            words.push(format!("ROSTER_N{}_PORT={port}", node + 1).into());
+            argv.push(format!("ROSTER_N{}_PORT={port}", node + 1).into());
         }
-        words.extend(self.command.iter().map(OsString::from));
-        words.extend(["--project-name".into(), OsString::from(&self.name), "--file".into()]);
-        words.push(self.file.clone().into());
-        words.extend(arguments.iter().map(OsString::from));
-        shell::run("env", &words)
+        argv.extend(self.command.iter().map(OsString::from));
+        argv.extend(["--project-name".into(), OsString::from(&self.name), "--file".into()]);
+        argv.push(self.file.clone().into());
+        argv.extend(arguments.iter().map(OsString::from));
+        shell::run("env", &argv)
     }
 }
 
@@ -208,7 +207,7 @@ pub(super) fn name(node: usize) -> String {
     format!("n{}", node + 1)
 }
 
-/// Returns different ports that were free when this function checked.
+/// Returns `count` distinct ports that are currently free.
 fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let listeners = (0..count).map(|_| TcpListener::bind("127.0.0.1:0"));
     let listeners = listeners.collect::<io::Result<Vec<_>>>()?;

@@ -10,17 +10,17 @@ use super::{
     test_run::TestRun,
 };
 
-/// The time within which a cluster without faults must have a leader.
-const LEADER_MAX: Duration = Duration::from_secs(15);
-/// The time within which a started node must serve requests.
-const BACK_MAX: Duration = Duration::from_secs(60);
-/// The time within which a node without its data must have failed to start twice.
-const REFUSED_MAX: Duration = Duration::from_secs(40);
-/// The error message of such a node.
+/// The timeout for a healthy cluster to elect a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout for a restarted node to begin serving requests.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout for a wiped node to fail two attempts to start.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(40);
+/// The error that a wiped node logs when it refuses to start.
 const REFUSAL: &str = "this version can't replace a member";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The duration of a fault. It may be longer or shorter than an election and than the TTLs in use.
-const HOLDS: std::ops::Range<Duration> = Duration::from_millis(1_500)..Duration::from_millis(6_000);
+/// The range of fault durations, chosen so that some faults outlast an election or a lease TTL and others don't.
+const FAULT_DURATION: std::ops::Range<Duration> = Duration::from_millis(1_500)..Duration::from_millis(6_000);
 
 /// The node that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,12 +43,12 @@ pub(super) enum FaultKind {
     /// Removes a follower's volume. The node must refuse to start, and the others must keep serving. Then restores the
     /// volume.
     Wipe,
-    /// `docker compose down`, then `up`. The data remain.
+    /// `docker compose down`, then `up`. Volumes are preserved.
     DownUp,
 }
 
 impl FaultKind {
-    /// Every fault once.
+    /// All fault kinds.
     pub(super) const ALL: [Self; 9] = [
         Self::Kill(Targets::Leader),
         Self::Kill(Targets::Follower),
@@ -61,21 +61,21 @@ impl FaultKind {
         Self::DownUp,
     ];
 
-    /// Injects the fault, reverts it after a while, and waits until all nodes answer.
+    /// Injects the fault, reverts it after a while, and waits until all nodes are ready.
     pub(super) async fn run(self, test: &mut TestRun) -> io::Result<()> {
-        // Without a known leader, a fault for the leader might hit any node.
+        // Targets are chosen by role, so the leader must be known.
         let Some(leader) = wait_leader(test).await else {
-            let description = format!("no leader within {LEADER_MAX:?} without any fault: {self:?} was not injected");
+            let description = format!("no leader within {LEADER_TIMEOUT:?} with no faults active; skipping {self:?}");
             test.findings.violation("whole-again-after-healing", description);
             return Ok(());
         };
-        let holds = test.chance.random_range(HOLDS);
+        let duration = test.rng.random_range(FAULT_DURATION);
         match self {
             Self::Kill(targets) => {
                 let node = choose(test, targets, leader);
                 let fault = test.begin_fault("kill", &[node], leader, format!("docker kill {}", name(node)));
                 test.cluster.docker(move |docker| docker.kill(node)).await?;
-                sleep(holds).await;
+                sleep(duration).await;
                 test.cluster.count_start(node);
                 test.cluster.docker(move |docker| docker.start(node)).await?;
                 test.end_fault(fault);
@@ -84,17 +84,17 @@ impl FaultKind {
                 let node = choose(test, targets, leader);
                 let fault = test.begin_fault("pause", &[node], leader, format!("docker pause {}", name(node)));
                 test.cluster.docker(move |docker| docker.pause(node, true)).await?;
-                sleep(holds).await;
+                sleep(duration).await;
                 test.cluster.docker(move |docker| docker.pause(node, false)).await?;
                 test.end_fault(fault);
             }
-            Self::PauseAll => pause_all(test, leader, holds).await?,
+            Self::PauseAll => pause_all(test, leader, duration).await?,
             Self::Disconnect(targets) => {
                 let node = choose(test, targets, leader);
                 let details = format!("docker network disconnect {}", name(node));
                 let fault = test.begin_fault("partition", &[node], leader, details);
                 test.cluster.docker(move |docker| docker.disconnect(node)).await?;
-                sleep(holds).await;
+                sleep(duration).await;
                 test.cluster.docker(move |docker| docker.connect(node)).await?;
                 test.end_fault(fault);
             }
@@ -107,25 +107,25 @@ impl FaultKind {
                 let mut fault =
                     test.begin_fault("restart_all", &all, leader, "docker-compose down, then up".to_owned());
                 test.cluster.docker(|docker| docker.down(false)).await?;
-                let whole = test.fault_reached_all(&mut fault);
-                sleep(holds).await;
-                test.end_fault(whole);
+                let outage = test.fault_reached_all(&mut fault);
+                sleep(duration).await;
+                test.end_fault(outage);
                 all.iter().for_each(|&node| test.cluster.count_start(node));
                 test.cluster.docker(Project::up).await?;
                 test.end_fault(fault);
             }
         }
         let all = test.cluster.all();
-        if let Err(why) = test.cluster.wait_ready(&all, BACK_MAX).await {
+        if let Err(reason) = test.cluster.wait_ready(&all, RESTART_TIMEOUT).await {
             test.findings
-                .violation("whole-again-after-healing", format!("after {self:?}: {why}"));
+                .violation("whole-again-after-healing", format!("after {self:?}: {reason}"));
         }
         Ok(())
     }
 }
 
 async fn wait_leader(test: &TestRun) -> Option<usize> {
-    let deadline = Instant::now() + LEADER_MAX;
+    let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
         let leader = test.cluster.leader().await;
         if leader.is_some() || Instant::now() >= deadline {
@@ -137,23 +137,23 @@ async fn wait_leader(test: &TestRun) -> Option<usize> {
 
 fn choose(test: &mut TestRun, targets: Targets, leader: usize) -> usize {
     let nodes = test.cluster.all();
-    let any = test.chance.random_range(0..nodes.len());
+    let candidate = test.rng.random_range(0..nodes.len());
     match targets {
         Targets::Leader => leader,
-        Targets::Follower if any == leader => (any + 1) % nodes.len(),
-        Targets::Follower => any,
+        Targets::Follower if candidate == leader => (candidate + 1) % nodes.len(),
+        Targets::Follower => candidate,
     }
 }
 
-async fn pause_all(test: &mut TestRun, leader: usize, holds: Duration) -> io::Result<()> {
+async fn pause_all(test: &mut TestRun, leader: usize, duration: Duration) -> io::Result<()> {
     let all = test.cluster.all();
     let mut fault = test.begin_fault("pause", &all, leader, "docker pause of all nodes".to_owned());
     for &node in &all {
         test.cluster.docker(move |docker| docker.pause(node, true)).await?;
     }
-    let whole = test.fault_reached_all(&mut fault);
-    sleep(holds).await;
-    test.end_fault(whole);
+    let outage = test.fault_reached_all(&mut fault);
+    sleep(duration).await;
+    test.end_fault(outage);
     for &node in &all {
         test.cluster.docker(move |docker| docker.pause(node, false)).await?;
     }
@@ -161,8 +161,8 @@ async fn pause_all(test: &mut TestRun, leader: usize, holds: Duration) -> io::Re
     Ok(())
 }
 
-/// Removes a node's volume. The node must exit with an error each time it is started, while the other two keep serving.
-/// Then restores the volume from a copy, with which the node must work again.
+/// Removes a node's volume and checks that the node refuses to start while the other two keep serving. Then restores
+/// the volume from a backup so that the node can rejoin.
 async fn wipe(test: &mut TestRun, node: usize, leader: usize) -> io::Result<()> {
     let fault = test.begin_fault(
         "wiped",
@@ -182,8 +182,8 @@ async fn wipe(test: &mut TestRun, node: usize, leader: usize) -> io::Result<()> 
     test.cluster.count_start(node);
     wait_refused(test, node).await?;
     let others: Vec<usize> = test.cluster.all().into_iter().filter(|&other| other != node).collect();
-    if let Err(why) = test.cluster.wait_ready(&others, BACK_MAX).await {
-        test.findings.violation("two-go-on-without-the-wiped", why);
+    if let Err(reason) = test.cluster.wait_ready(&others, RESTART_TIMEOUT).await {
+        test.findings.violation("two-go-on-without-the-wiped", reason);
     }
     test.cluster.count_start(node);
     test.cluster
@@ -200,21 +200,21 @@ async fn wipe(test: &mut TestRun, node: usize, leader: usize) -> io::Result<()> 
 
 /// Waits until the node has failed to start twice: on its first start, and after an automatic restart.
 async fn wait_refused(test: &mut TestRun, node: usize) -> io::Result<()> {
-    let deadline = Instant::now() + REFUSED_MAX;
+    let deadline = Instant::now() + REFUSAL_TIMEOUT;
     loop {
         let (restarts, code) = test.cluster.docker(move |docker| docker.restarts(node)).await?;
-        let said = test.cluster.docker(move |docker| docker.log(node, 50)).await?;
-        if restarts >= 2 && said.contains(REFUSAL) {
+        let output = test.cluster.docker(move |docker| docker.log(node, 50)).await?;
+        if restarts >= 2 && output.contains(REFUSAL) {
             if test.cluster.is_ready(node).await.is_ok() {
                 test.findings.violation(
                     "a-wiped-node-is-refused",
-                    format!("{} answers requests without its data", name(node)),
+                    format!("{} is serving requests after its data was wiped", name(node)),
                 );
             }
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let last = said.lines().last().unwrap_or("nothing");
+            let last = output.lines().last().unwrap_or("nothing");
             let description = format!(
                 "{}: {restarts} restarts, exit code {code}, last log line: {last}",
                 name(node)

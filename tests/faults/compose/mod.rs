@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `docker` | the Docker commands that start, disturb and remove the project |
+//! | `docker` | the Docker commands that manage the project and inject faults |
 //! | `cluster` | requests to the nodes, and samples of their status |
 //! | `fault_kind` | the faults: kill, pause, disconnect, a removed volume, `down` and `up` |
 //! | `test_run` | one run, from the first start to collecting the evidence |
@@ -33,7 +33,7 @@ use crate::{
         gaps::Gaps,
         ledger::{Line, other_campaigns},
         load_monitor::LoadMonitor,
-        say,
+        print_line,
     },
 };
 use cluster::Cluster;
@@ -43,19 +43,19 @@ use test_run::TestRun;
 
 /// The number of nodes in the compose file.
 const NODES: usize = 3;
-/// The duration of traffic before each fault.
-const CALM: Duration = Duration::from_secs(3);
+/// The fault-free interval before each fault.
+const FAULT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Injects faults into the compose cluster and checks what clients saw
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Arguments {
-    /// Seed of all random choices [default: a random one, which is printed]
+    /// Seed for all random choices [default: a random one, which is printed]
     #[arg(long)]
     seed: Option<u64>,
-    /// Inject faults in random order for so many minutes, instead of each fault once
+    /// Inject faults in random order for this many minutes, instead of each fault once
     #[arg(long)]
     minutes: Option<f64>,
-    /// Image of the nodes
+    /// Container image to run
     #[arg(long, env = "ROSTER_IMAGE", default_value = "roster:local")]
     image: String,
     #[arg(long, default_value = "cluster/docker-compose.yml", help = "The compose file")]
@@ -78,30 +78,30 @@ pub(crate) struct Arguments {
 pub(crate) fn run(arguments: &Arguments) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return failed(&error),
+        Err(error) => return report_error(&error),
     };
     match runtime.block_on(run_campaign(arguments)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(error) => failed(&error),
+        Err(error) => report_error(&error),
     }
 }
 
-fn failed(error: &io::Error) -> ExitCode {
-    say(format!("faults compose: {error}"));
+fn report_error(error: &io::Error) -> ExitCode {
+    print_line(format!("faults compose: {error}"));
     ExitCode::from(2)
 }
 
-/// Does the run and prints the summary. Returns whether there was no violation.
+/// Runs the test and prints the summary. Returns true if there were no violations.
 async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     let started_at = Instant::now();
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-    let folder = arguments.dir.join(format!("compose-{}", std::process::id()));
-    fs::create_dir_all(&folder)?;
-    let own = || format!("roster-faults-{}", std::process::id());
-    let name = arguments.project.clone().unwrap_or_else(own);
+    let dir = arguments.dir.join(format!("compose-{}", std::process::id()));
+    fs::create_dir_all(&dir)?;
+    let default_name = || format!("roster-faults-{}", std::process::id());
+    let name = arguments.project.clone().unwrap_or_else(default_name);
     let project = Project::new(name, &arguments.file, &arguments.image, NODES)?;
     let minutes = arguments.minutes.map(|minutes| format!(" --minutes {minutes}"));
     let run = Run {
@@ -113,48 +113,48 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
             minutes.unwrap_or_default()
         ),
     };
-    say(format!("compose cluster (seed {seed}), faults by start time:"));
+    print_line(format!("compose cluster (seed {seed}), faults by start time:"));
     let mut terminate = signal(SignalKind::terminate())?;
-    let (machine, others) = (LoadMonitor::watch(), other_campaigns());
+    let (load_monitor, others) = (LoadMonitor::start(), other_campaigns());
     let outcome = tokio::select! {
-        outcome = play(arguments, project.clone(), run, &folder) => outcome,
+        outcome = execute(arguments, project.clone(), run, &dir) => outcome,
         _interrupted = tokio::signal::ctrl_c() => Err(io::ErrorKind::Interrupted.into()),
         _terminated = terminate.recv() => Err(io::ErrorKind::Interrupted.into()),
     };
-    let busy = machine.was_busy();
-    drop(machine);
-    let cleared = tokio::task::spawn_blocking(move || project.down(true)).await;
+    let busy = load_monitor.was_busy();
+    drop(load_monitor);
+    let cleanup = tokio::task::spawn_blocking(move || project.down(true)).await;
     let (history, mut findings) = outcome?;
-    cleared.map_err(io::Error::other)??;
-    let options = judge(arguments, &history, busy, &mut findings);
-    options.save(&folder.join(HISTORY_FILE))?;
+    cleanup.map_err(io::Error::other)??;
+    let options = check_history(arguments, &history, busy, &mut findings);
+    options.save(&dir.join(HISTORY_FILE))?;
     findings.other_campaigns = others.max(other_campaigns());
-    findings.spent = started_at.elapsed();
-    say(format!("\n{findings}"));
+    findings.elapsed = started_at.elapsed();
+    print_line(format!("\n{findings}"));
     if arguments.ledger {
         Line::of("compose", &findings, seed).append()?;
     }
     let is_clean = findings.violations.is_empty();
     if is_clean && !arguments.keep {
-        fs::remove_dir_all(&folder)?;
+        fs::remove_dir_all(&dir)?;
     } else {
-        say(format!("evidence: {} ({HISTORY_FILE})", folder.display()));
-        say(format!("run it again: {}", history.run.replay));
+        print_line(format!("evidence: {} ({HISTORY_FILE})", dir.display()));
+        print_line(format!("to reproduce: {}", history.run.replay));
     }
     Ok(is_clean)
 }
 
 /// Starts the project, injects the faults, and returns the history.
-async fn play(arguments: &Arguments, project: Project, run: Run, folder: &Path) -> io::Result<(History, Findings)> {
+async fn execute(arguments: &Arguments, project: Project, run: Run, dir: &Path) -> io::Result<(History, Findings)> {
     let started_at = Instant::now();
-    let mut order = StdRng::seed_from_u64(run.seed);
-    let mut test = TestRun::open(Cluster::new(project, NODES), run, folder).await?;
+    let mut rng = StdRng::seed_from_u64(run.seed);
+    let mut test = TestRun::open(Cluster::new(project, NODES), run, dir).await?;
     let duration = arguments.minutes.map(|minutes| Duration::from_secs_f64(minutes * 60.0));
     'rounds: loop {
         let mut kinds = FaultKind::ALL;
-        kinds.shuffle(&mut order);
+        kinds.shuffle(&mut rng);
         for kind in kinds {
-            test.wait(CALM).await;
+            test.wait(FAULT_INTERVAL).await;
             if duration.is_some_and(|duration| started_at.elapsed() >= duration) {
                 break 'rounds;
             }
@@ -164,22 +164,27 @@ async fn play(arguments: &Arguments, project: Project, run: Run, folder: &Path) 
             break;
         }
     }
-    test.settle().await
+    test.finish().await
 }
 
-/// Checks the history, and adds the results to what was found during the run. Returns the options of the checkers.
-fn judge(arguments: &Arguments, history: &History, busy: Option<String>, findings: &mut Findings) -> CheckOptions {
+/// Checks the history and adds the results to `findings`. Returns the checker options it used.
+fn check_history(
+    arguments: &Arguments,
+    history: &History,
+    busy: Option<String>,
+    findings: &mut Findings,
+) -> CheckOptions {
     findings.runs = 1;
     findings.count(history);
     let gaps = Gaps::of(history);
     let mut options = CheckOptions::default();
     match busy {
         Some(busy) => {
-            // The load may explain a violation, but it doesn't excuse one.
+            // Mention the load as a debugging hint. The violations still fail the run.
             for finding in &mut findings.violations {
                 finding.description = format!("{} (the machine was busy: {busy})", finding.description);
             }
-            say(format!(
+            print_line(format!(
                 "the machine was busy, so time limits are relaxed, and A1 is not checked: {busy}"
             ));
             options = options.on_a_busy_machine();
@@ -188,7 +193,7 @@ fn judge(arguments: &Arguments, history: &History, busy: Option<String>, finding
         None => findings.gaps = gaps,
     }
     if arguments.minutes.is_none() {
-        // Each fault was injected once. If the history lacks their effects, the run proves nothing.
+        // Every fault was injected once. Require their effects in the history so that the run can't pass vacuously.
         options.coverage = RequiredCoverage {
             done: 500,
             done_during_faults: 50,
@@ -201,12 +206,12 @@ fn judge(arguments: &Arguments, history: &History, busy: Option<String>, finding
         };
     }
     if history.logs.is_empty() && findings.violations.is_empty() {
-        let description = "no node's log could be read, so nothing could be checked";
+        let description = "cannot check the history: no node's log was readable";
         findings.violation(HARNESS, description);
     }
     let report = check(history, &options);
     if report.is_clean() {
-        say(report.to_string());
+        print_line(report.to_string());
     }
     for violation in report.violations {
         findings.violation(violation.checker, violation.description);

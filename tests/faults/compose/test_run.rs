@@ -19,36 +19,35 @@ use crate::{
     processes::{
         committed_log,
         findings::{Findings, HARNESS},
-        say,
+        print_line,
     },
     recorder::Recorder,
     traffic::{self, Kind},
 };
 
-/// The timeout for everything that must succeed, which is long enough for a busy machine.
+/// The timeout for operations that must succeed. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of clients: two of most kinds.
+/// The number of clients, enough to run two of most client kinds.
 const CLIENTS: usize = 13;
-/// The time for which traffic continues after the last fault, so that the checkers can judge a cluster that has
-/// recovered.
-const AFTER_HEALING: Duration = Duration::from_secs(12);
+/// Traffic keeps running this long after the last fault, so that the checkers can verify recovery.
+const COOLDOWN: Duration = Duration::from_secs(12);
 
 /// A running test.
 pub(super) struct TestRun {
     pub(super) cluster: Cluster,
-    pub(super) chance: StdRng,
+    pub(super) rng: StdRng,
     pub(super) findings: Findings,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     recorder: Recorder,
     options: traffic::Options,
     stop: CancellationToken,
     clients: JoinSet<()>,
-    sampling: Vec<AbortOnDropHandle<()>>,
+    samplers: Vec<AbortOnDropHandle<()>>,
 }
 
 impl TestRun {
-    /// Starts the project and the clients, and waits until all nodes answer.
-    pub(super) async fn open(cluster: Cluster, run: Run, folder: &Path) -> io::Result<Self> {
+    /// Starts the project, waits until all nodes are ready, and starts the clients.
+    pub(super) async fn open(cluster: Cluster, run: Run, dir: &Path) -> io::Result<Self> {
         let options = traffic::Options {
             seed: run.seed,
             ..traffic::Options::default()
@@ -57,21 +56,23 @@ impl TestRun {
         let all = cluster.all();
         all.iter().for_each(|&node| cluster.count_start(node));
         cluster.wait_ready(&all, TIMEOUT).await.map_err(io::Error::other)?;
-        let recorder = Recorder::to_file(run, &folder.join(HISTORY_FILE))?;
+        let recorder = Recorder::to_file(run, &dir.join(HISTORY_FILE))?;
         let mut test = Self {
-            chance: StdRng::seed_from_u64(options.seed),
+            rng: StdRng::seed_from_u64(options.seed),
             findings: Findings::default(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             stop: CancellationToken::new(),
             clients: JoinSet::new(),
-            sampling: all.iter().map(|&node| cluster.sample(node, recorder.clone())).collect(),
+            samplers: all.iter().map(|&node| cluster.sample(node, recorder.clone())).collect(),
             recorder,
             options,
             cluster,
         };
         let (target, options, recorder) = (test.cluster.target(), test.options.clone(), test.recorder.clone());
         if !traffic::grant_background_lease(target, options, recorder).await {
-            return Err(io::Error::other("no lease could be granted before the first fault"));
+            return Err(io::Error::other(
+                "cannot grant the background lease before the first fault",
+            ));
         }
         for (number, kind) in (0..).zip(Kind::mixture(CLIENTS)) {
             let (target, options) = (test.cluster.target(), test.options.clone());
@@ -82,7 +83,7 @@ impl TestRun {
         Ok(test)
     }
 
-    /// Waits while the clients continue.
+    /// Sleeps while the clients keep running.
     pub(super) async fn wait(&self, duration: Duration) {
         sleep(duration).await;
     }
@@ -105,7 +106,7 @@ impl TestRun {
             },
             details,
         };
-        say(format!(
+        print_line(format!(
             "  {:7.2} s  {}{}",
             Duration::from_nanos(fault.from).as_secs_f64(),
             fault.details,
@@ -114,17 +115,17 @@ impl TestRun {
         fault
     }
 
-    /// Records that a fault has reached all nodes. The returned fault covers the time from now until [`Self::end_fault`],
-    /// in which no node can answer. `begun` covers the whole time, including the moments before and after, in which
-    /// some can.
-    pub(super) fn fault_reached_all(&self, begun: &mut Fault) -> Fault {
-        let whole = Fault {
+    /// Marks the point at which a cluster-wide fault has reached every node, and returns a second fault that covers the
+    /// total outage from now until [`Self::end_fault`]. `outer` also spans injection and recovery, when some nodes can
+    /// still respond, so it is marked as leaving a majority.
+    pub(super) fn fault_reached_all(&self, outer: &mut Fault) -> Fault {
+        let outage = Fault {
             from: self.recorder.now(),
             majority_left: false,
-            ..begun.clone()
+            ..outer.clone()
         };
-        begun.majority_left = true;
-        whole
+        outer.majority_left = true;
+        outage
     }
 
     /// Records the end of a fault.
@@ -134,25 +135,25 @@ impl TestRun {
     }
 
     /// Stops the clients and collects the evidence. All nodes must be running.
-    pub(super) async fn settle(mut self) -> io::Result<(History, Findings)> {
-        self.wait(AFTER_HEALING).await;
-        if self.sampling.iter().any(AbortOnDropHandle::is_finished) {
-            self.findings
-                .violation(HARNESS, "a task that samples a node's status ended too early");
+    pub(super) async fn finish(mut self) -> io::Result<(History, Findings)> {
+        self.wait(COOLDOWN).await;
+        if self.samplers.iter().any(AbortOnDropHandle::is_finished) {
+            self.findings.violation(HARNESS, "a status sampler exited unexpectedly");
         }
         self.stop.cancel();
         self.findings.wait_for_clients(&mut self.clients, TIMEOUT).await;
-        let silent = traffic::final_reads(self.cluster.target(), self.options.clone(), self.recorder.clone()).await;
-        if !silent.is_empty() {
+        let unresponsive =
+            traffic::final_reads(self.cluster.target(), self.options.clone(), self.recorder.clone()).await;
+        if !unresponsive.is_empty() {
             let description = format!(
-                "{} answered no linearizable list within a minute, although no fault was active",
-                silent.join(" ")
+                "{} did not serve a linearizable list within a minute, with no faults active",
+                unresponsive.join(" ")
             );
             self.findings.violation("A1", description);
         }
         self.hashes().await;
-        self.witness().await?;
-        self.sampling.clear();
+        self.collect_logs().await?;
+        self.samplers.clear();
         let history = self.recorder.clone().finish()?;
         Ok((history, self.findings))
     }
@@ -174,8 +175,8 @@ impl TestRun {
     }
 
     /// Stops the nodes, copies their data directories out of the volumes, and reads their committed logs.
-    async fn witness(&mut self) -> io::Result<()> {
-        let Some(through) = self.cluster.applied_everywhere(TIMEOUT).await else {
+    async fn collect_logs(&mut self) -> io::Result<()> {
+        let Some(through) = self.cluster.wait_all_applied(TIMEOUT).await else {
             let description = "the nodes did not reach the same applied index";
             self.findings.violation("applied-everywhere", description);
             return Ok(());
@@ -189,18 +190,18 @@ impl TestRun {
                 let description = format!("{} exited with {code} after SIGTERM", name(node));
                 self.findings.violation("stops-in-order", description);
             }
-            let folder = self.folder.join(name(node));
+            let dir = self.dir.join(name(node));
             let committed = self
                 .cluster
                 .docker(move |docker| {
-                    docker.copy_out(node, &folder)?;
-                    let committed = committed_log::read_committed_log(&name(node), &folder, 0, through)?;
-                    std::fs::remove_dir_all(&folder)?;
+                    docker.copy_out(node, &dir)?;
+                    let committed = committed_log::read_committed_log(&name(node), &dir, 0, through)?;
+                    std::fs::remove_dir_all(&dir)?;
                     Ok(committed)
                 })
                 .await?;
             if let Some(description) = committed.lost_entry(&name(node), through) {
-                self.findings.violation(committed_log::LOG_IS_WHOLE, description);
+                self.findings.violation(committed_log::LOST_ENTRY_CHECKER, description);
             }
             for record in committed.records {
                 self.recorder.record(Event::Log(record));

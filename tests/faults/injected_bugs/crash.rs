@@ -1,10 +1,10 @@
-//! Crash points: a node crashes at each step of writing, installing and purging for a snapshot, and must still have
-//! everything that it acknowledged when it restarts (`docs/reliability.md`, rows 27 to 29).
+//! Crashes a node at each step of writing a snapshot, installing it and purging the log, and checks that no
+//! acknowledged write is lost after a restart (`docs/reliability.md`, rows 27 to 29).
 //!
-//! The node runs in a child process: this program again, with `FAILPOINTS` in its environment. The child registers
-//! instances, prints how many were acknowledged, writes a snapshot, and repeats this until it hits the crash point.
-//! Or it crashes while starting from the files of an earlier child. Then a child without crash points uses the same
-//! directory and prints how many instances there are.
+//! The node runs in a child process, which is this binary with `FAILPOINTS` set. The child repeatedly registers
+//! instances, prints how many were acknowledged, and writes a snapshot, until it hits the crash point. To test
+//! installation, the child instead crashes while starting from an earlier child's files. Finally, a child without crash
+//! points opens the same directory and prints its instance count.
 
 use std::{os::unix::process::ExitStatusExt as _, path::Path, time::Duration};
 
@@ -17,10 +17,10 @@ use super::{
 use crate::simulate::child::{self, FAILPOINTS_VAR, ProgramOutput};
 
 /// The number of instances that are registered between two snapshots.
-const REGISTERS: u64 = 30;
-/// The number of snapshots after which a node stops that should have hit a crash point.
+const INSTANCES_PER_SNAPSHOT: u64 = 30;
+/// The child exits normally after this many snapshots if it hasn't hit a crash point.
 const SNAPSHOTS: u64 = 3;
-/// The maximum duration of one child process, on a busy machine.
+/// The timeout for a child process. It is generous to allow for a busy machine.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A step at which the process may crash.
@@ -28,7 +28,7 @@ const CHILD_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct CrashPoint {
     /// The name of the crash point in `src/`.
     pub(super) name: &'static str,
-    /// The operation that reaches it.
+    /// The operation that reaches the crash point.
     pub(super) phase: Phase,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct CrashPoint {
 pub(super) enum Phase {
     /// Writing a snapshot and purging the log up to it.
     Writing,
-    /// Replacing the state with a snapshot. A node does this also when it starts.
+    /// Replacing the state with a snapshot, which also happens at startup.
     Installing,
 }
 
@@ -78,34 +78,34 @@ pub(super) const CRASH_POINTS: &[CrashPoint] = &[
 ];
 
 /// Tests one crash point. Returns a summary, or a description of what was lost.
-pub(super) fn test_crash_point(point: &CrashPoint, folder: &Path) -> Result<Result<String, String>, SetupError> {
+pub(super) fn test_crash_point(point: &CrashPoint, dir: &Path) -> Result<Result<String, String>, SetupError> {
     let mut acknowledged = 0;
-    // Crash twice: only the second time is there an older snapshot.
+    // Crash twice, so that the second round covers the case where an older snapshot exists.
     for round in 1..=2_u64 {
         let failpoints = format!("{}={}*off->1*panic", point.name, round - 1);
         let output = match point.phase {
-            Phase::Writing => child("write", folder, Some(&failpoints))?,
+            Phase::Writing => child("write", dir, Some(&failpoints))?,
             Phase::Installing => {
-                let whole = child("write", folder, None)?;
-                acknowledged = acknowledged.max(last_acknowledged(&whole));
-                child("list", folder, Some(&format!("{}=1*panic", point.name)))?
+                let clean_run = child("write", dir, None)?;
+                acknowledged = acknowledged.max(last_acknowledged(&clean_run));
+                child("list", dir, Some(&format!("{}=1*panic", point.name)))?
             }
         };
         acknowledged = acknowledged.max(last_acknowledged(&output));
         if !crashed_at(point, &output) {
             return Ok(Err(format!(
-                "{}, crash {round}: the process should have crashed at this point, but ended with {}",
+                "{}, crash {round}: expected a crash, but the process exited with {}",
                 point.name,
-                output.describe_end(OUTPUT_LINES)
+                output.describe_exit(OUTPUT_LINES)
             )));
         }
         if acknowledged == 0 {
             return Ok(Err(format!(
-                "{}, crash {round}: nothing was acknowledged before the crash, so this run proves nothing",
+                "{}, crash {round}: nothing was acknowledged before the crash, so the run is inconclusive",
                 point.name
             )));
         }
-        let after = child("list", folder, None)?;
+        let after = child("list", dir, None)?;
         let lines = after.output.lines();
         let mut listed = lines.filter_map(|line| line.strip_prefix("listed ")?.parse::<u64>().ok());
         match listed.next_back() {
@@ -119,9 +119,9 @@ pub(super) fn test_crash_point(point: &CrashPoint, folder: &Path) -> Result<Resu
             }
             None => {
                 return Ok(Err(format!(
-                    "{}, crash {round}: the node doesn't restart: {}",
+                    "{}, crash {round}: the node failed to restart: {}",
                     point.name,
-                    after.describe_end(OUTPUT_LINES)
+                    after.describe_exit(OUTPUT_LINES)
                 )));
             }
         }
@@ -131,8 +131,8 @@ pub(super) fn test_crash_point(point: &CrashPoint, folder: &Path) -> Result<Resu
     )))
 }
 
-/// Returns whether the process crashed at the crash point: it aborts on a panic, and `fail` puts the name into the
-/// message.
+/// Returns true if the process crashed at this crash point. A panic aborts the process, and the `fail` crate includes
+/// the failpoint name in the panic message.
 fn crashed_at(point: &CrashPoint, child_output: &ProgramOutput) -> bool {
     let signal = child_output.status.and_then(|status| status.signal());
     let panic_message = format!("failpoint {} panic", point.name);
@@ -145,41 +145,41 @@ fn last_acknowledged(child_output: &ProgramOutput) -> u64 {
     acknowledged.max().unwrap_or(0)
 }
 
-fn child(part: &str, folder: &Path, failpoints: Option<&str>) -> Result<ProgramOutput, SetupError> {
-    let output_dir = tempfile::tempdir_in(folder)?;
+fn child(mode: &str, dir: &Path, failpoints: Option<&str>) -> Result<ProgramOutput, SetupError> {
+    let output_dir = tempfile::tempdir_in(dir)?;
     let mut command = child::command(&std::env::current_exe()?, Signal::KILL);
     command
-        .args(["injected-bugs", "--child", part, "--folder"])
-        .arg(folder.join("node"))
+        .args(["injected-bugs", "--child", mode, "--folder"])
+        .arg(dir.join("node"))
         .env_remove(FAILPOINTS_VAR)
         .envs(failpoints.map(|failpoints| (FAILPOINTS_VAR, failpoints)));
     Ok(child::run_to_end(&mut command, output_dir.path(), CHILD_TIMEOUT)?)
 }
 
-/// Runs the child's part.
-pub(super) fn run_child(part: &str, folder: &Path) -> Result<(), SetupError> {
-    let _switched = fail::FailScenario::setup();
+/// The entry point of the child process.
+pub(super) fn run_child(mode: &str, dir: &Path) -> Result<(), SetupError> {
+    let _failpoints = fail::FailScenario::setup();
     roster::telemetry::abort_on_panic();
-    if part == "power" {
-        return super::power::write_snapshot(folder);
+    if mode == "power" {
+        return super::power::write_snapshot(dir);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        let single_node = match part {
-            "write" => SingleNode::start_for_snapshots(folder).await?,
-            _ => SingleNode::start(folder).await?,
+        let single_node = match mode {
+            "write" => SingleNode::start_for_snapshots(dir).await?,
+            _ => SingleNode::start(dir).await?,
         };
         let term = single_node.wait_until_leader().await?;
-        if part == "write" {
+        if mode == "write" {
             for _ in 0..SNAPSHOTS {
                 let first = single_node.hub.view().state.instance_count() as u64;
-                for number in first..first + REGISTERS {
+                for number in first..first + INSTANCES_PER_SNAPSHOT {
                     single_node.register(term, number).await?;
                 }
-                super::verdict::print_line(&format!("acknowledged {}", first + REGISTERS));
+                super::verdict::print_line(&format!("acknowledged {}", first + INSTANCES_PER_SNAPSHOT));
                 single_node.snapshot(term).await?;
             }
         }
@@ -202,15 +202,18 @@ mod tests {
             errors: errors.to_owned(),
             status: Some(ExitStatus::from_raw(status)),
         };
-        let there = format!("thread 'main' panicked at src/x.rs:\nfailpoint {} panic\n", point.name);
-        assert!(crashed_at(point, &child_output(6, &there)));
+        let expected_panic = format!("thread 'main' panicked at src/x.rs:\nfailpoint {} panic\n", point.name);
+        assert!(crashed_at(point, &child_output(6, &expected_panic)));
         assert!(!crashed_at(
             point,
             &child_output(6, "thread 'main' panicked at src/x.rs:\nanother panic\n")
         ));
-        assert!(!crashed_at(point, &child_output(9, &there)), "killed by another signal");
         assert!(
-            !crashed_at(point, &child_output(1 << 8, &there)),
+            !crashed_at(point, &child_output(9, &expected_panic)),
+            "killed by another signal"
+        );
+        assert!(
+            !crashed_at(point, &child_output(1 << 8, &expected_panic)),
             "exited without a signal"
         );
         assert!(
@@ -218,7 +221,7 @@ mod tests {
                 point,
                 &ProgramOutput {
                     status: None,
-                    ..child_output(0, &there)
+                    ..child_output(0, &expected_panic)
                 }
             ),
             "hung"

@@ -1,8 +1,8 @@
-//! Directed tests, for bugs that random faults reveal rarely or never. Each verifies one promise at the one place where
-//! the code keeps it, so it doesn't depend on luck.
+//! Directed tests for bugs that random faults rarely or never expose. Each test exercises the code that enforces one
+//! guarantee, so it doesn't depend on luck.
 //!
-//! A test returns a summary, or a description of the violation. Without an injected bug, all of them must pass, which
-//! is also verified by `cargo test`.
+//! A test returns a summary on success, or a description of the violation. `cargo test` also verifies that the tests
+//! pass without injected bugs.
 
 use std::{
     path::Path,
@@ -34,7 +34,7 @@ pub(super) type TestResult = Result<Result<String, String>, SetupError>;
 /// A directed test. It gets an empty directory for its files.
 pub(super) type Test = fn(&Path) -> TestResult;
 
-/// All directed tests, by the names that the table of injected bugs uses.
+/// All directed tests, keyed by the names used in the injected bug table.
 pub(super) const ALL: &[(&str, Test)] = &[
     ("granted_vote_survives_power_cut", granted_vote_survives_power_cut),
     ("acknowledged_write_is_synced", acknowledged_write_is_synced),
@@ -64,7 +64,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     (NEEDS_COMMAND_LINE, super::power::committed_snapshot_survives_power_cut),
 ];
 
-/// The test that runs this program again. It therefore can't run in the test binary.
+/// This test re-executes the `faults` binary, so it can't run under `cargo test`.
 const NEEDS_COMMAND_LINE: &str = "committed_snapshot_survives_power_cut";
 
 /// Returns the test with this name.
@@ -72,17 +72,17 @@ pub(super) fn named(name: &str) -> Option<Test> {
     ALL.iter().find(|(known, _)| *known == name).map(|(_, test)| *test)
 }
 
-/// The maximum duration of a test and of the programs that it starts, on a busy machine.
-const TEST_MAX: Duration = Duration::from_secs(180);
+/// The timeout for a test, including its child processes. It is generous to allow for a busy machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Runs a test with a timeout. A test that hangs fails, and its thread is abandoned.
-pub(super) fn run_with_timeout(test: Test, folder: &Path) -> TestResult {
-    let folder = folder.to_owned();
+pub(super) fn run_with_timeout(test: Test, dir: &Path) -> TestResult {
+    let dir = dir.to_owned();
     let (done, result) = mpsc::channel();
-    thread::spawn(move || drop(done.send(test(&folder))));
-    match result.recv_timeout(TEST_MAX) {
+    thread::spawn(move || drop(done.send(test(&dir))));
+    match result.recv_timeout(TEST_TIMEOUT) {
         Ok(result) => result,
-        Err(mpsc::RecvTimeoutError::Timeout) => Err(format!("the test didn't end within {TEST_MAX:?}").into()),
+        Err(mpsc::RecvTimeoutError::Timeout) => Err(format!("the test timed out after {TEST_TIMEOUT:?}").into()),
         Err(mpsc::RecvTimeoutError::Disconnected) => Err("the test panicked".into()),
     }
 }
@@ -112,26 +112,25 @@ async fn request_vote(single_node: &SingleNode, candidate: u64, term: u64) -> Re
     Ok(response.granted)
 }
 
-/// Row 18 of `docs/reliability.md`: a node votes, loses power, restarts, and another candidate of the same term
-/// requests its vote.
-fn granted_vote_survives_power_cut(folder: &Path) -> TestResult {
+/// Checks that a node doesn't vote twice in one term if it loses power after voting (`docs/reliability.md`, row 18).
+fn granted_vote_survives_power_cut(dir: &Path) -> TestResult {
     const TERM: u64 = 7;
     block_on(async {
-        let (before, after) = (folder.join("before"), folder.join("after"));
+        let (before, after) = (dir.join("before"), dir.join("after"));
         let single_node = SingleNode::start(&before).await?;
         let syncs = single_node.log.stats().syncs;
         if !request_vote(&single_node, 2, TERM).await? {
             return Err("a new node rejected the first vote request".into());
         }
-        // The power cut happens now: the copy lacks everything that was only queued for the writer.
+        // Simulate the power cut by copying the directory. Writes that are still queued don't make it into the copy.
         copy_dir(&before, &after)?;
         let synced = single_node.log.stats().syncs > syncs;
         single_node.stop().await?;
         let single_node = SingleNode::start(&after).await?;
         let stored = single_node.log.marker(Marker::Vote);
-        let twice = request_vote(&single_node, 3, TERM).await?;
+        let voted_twice = request_vote(&single_node, 3, TERM).await?;
         single_node.stop().await?;
-        Ok(if twice || !synced || stored.is_none() {
+        Ok(if voted_twice || !synced || stored.is_none() {
             Err(format!(
                 "in term {TERM}, n1 granted n2 its vote {} a sync; after a power cut, n1 restarted{} and{} granted n3 \
                  its vote in term {TERM}: {}",
@@ -141,11 +140,11 @@ fn granted_vote_survives_power_cut(folder: &Path) -> TestResult {
                 } else {
                     " without a vote on its disk"
                 },
-                if twice { "" } else { " has not yet" },
-                if twice {
+                if voted_twice { "" } else { " has not yet" },
+                if voted_twice {
                     "two leaders in one term are possible"
                 } else {
-                    "only chance prevented a second vote"
+                    "a second vote was avoided only by luck"
                 },
             ))
         } else {
@@ -156,11 +155,11 @@ fn granted_vote_survives_power_cut(folder: &Path) -> TestResult {
     })
 }
 
-/// Rows 8 and 19: the only voter of a cluster acknowledges a write, and the power may fail immediately afterwards.
-fn acknowledged_write_is_synced(folder: &Path) -> TestResult {
+/// Checks that a sole voter fsyncs each write before acknowledging it (`docs/reliability.md`, rows 8 and 19).
+fn acknowledged_write_is_synced(dir: &Path) -> TestResult {
     const WRITES: u64 = 200;
     block_on(async {
-        let single_node = SingleNode::start(folder).await?;
+        let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         for number in 0..WRITES {
             let index = single_node.register(term, number).await?.index;
@@ -178,10 +177,10 @@ fn acknowledged_write_is_synced(folder: &Path) -> TestResult {
     })
 }
 
-/// Row 19: the log's writer confirms an append only after a sync.
-fn confirmed_append_is_synced(folder: &Path) -> TestResult {
+/// Checks that the log writer fsyncs each append before confirming it (`docs/reliability.md`, row 19).
+fn confirmed_append_is_synced(dir: &Path) -> TestResult {
     const APPENDS: u64 = 100;
-    let data_dir = DataDir::open(folder)?;
+    let data_dir = DataDir::open(dir)?;
     let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}"))?;
     data_dir.save_identity(&identity())?;
     let mut result = Ok(format!("{APPENDS} appends, each synced before it was confirmed"));
@@ -195,7 +194,7 @@ fn confirmed_append_is_synced(folder: &Path) -> TestResult {
         log.append(vec![record], Box::new(move |outcome| drop(done.send(outcome))));
         confirmed.recv_timeout(Duration::from_secs(30))??;
         if log.stats().syncs == before {
-            result = Err(format!("the append of record {index} was confirmed without a sync"));
+            result = Err(format!("the append of entry {index} was confirmed without a sync"));
             break;
         }
     }
@@ -203,11 +202,11 @@ fn confirmed_append_is_synced(folder: &Path) -> TestResult {
     Ok(result)
 }
 
-/// Invariant R1 after `kill -9` of all nodes: a node still knows its last commit, although no later write has taken the
-/// commit marker to the disk. In a cluster with leases, the next stamp does that too soon to reveal a missing marker.
-fn commit_marker_survives_kill(folder: &Path) -> TestResult {
-    const MARKED_WITHIN: Duration = Duration::from_secs(5);
-    let directory = folder.join("node");
+/// Checks that the commit marker reaches the disk without a later write to flush it, so that invariant R1 holds after
+/// `kill -9` of all nodes. A cluster with leases would hide this bug, because the next tick entry flushes the marker.
+fn commit_marker_survives_kill(dir: &Path) -> TestResult {
+    const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
+    let directory = dir.join("node");
     block_on(async {
         let single_node = SingleNode::start(&directory).await?;
         let term = single_node.wait_until_leader().await?;
@@ -215,9 +214,9 @@ fn commit_marker_survives_kill(folder: &Path) -> TestResult {
         let started_at = Instant::now();
         let result = loop {
             let marker = single_node.log.marker(Marker::Committed);
-            let killed = tempfile::tempdir_in(folder)?;
-            copy_dir(&directory, killed.path())?;
-            let log = LogStore::open(&DataDir::open(killed.path())?, |error| {
+            let crash_copy = tempfile::tempdir_in(dir)?;
+            copy_dir(&directory, crash_copy.path())?;
+            let log = LogStore::open(&DataDir::open(crash_copy.path())?, |error| {
                 panic!("the log failed: {error}")
             })?;
             let on_disk = log.marker(Marker::Committed);
@@ -225,9 +224,9 @@ fn commit_marker_survives_kill(folder: &Path) -> TestResult {
             if marker.is_some() && on_disk == marker {
                 break Ok("the marker of the last commit reached the disk without a later write".to_owned());
             }
-            if started_at.elapsed() > MARKED_WITHIN {
+            if started_at.elapsed() > MARKER_TIMEOUT {
                 break Err(format!(
-                    "{MARKED_WITHIN:?} after the commit of log index {index}, its marker is still missing on the disk"
+                    "{MARKER_TIMEOUT:?} after the commit of log index {index}, its marker is still missing on the disk"
                 ));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -237,42 +236,42 @@ fn commit_marker_survives_kill(folder: &Path) -> TestResult {
     })
 }
 
-/// Rows 41 to 53, for the lease clock alone: a renewal is stamped after a long time without a quorum, and then the
-/// quorum returns. Until the lease's TTL has passed, no stamp may exceed its deadline.
-fn lease_time_does_not_jump_after_pause(_folder: &Path) -> TestResult {
+/// Checks that the lease clock doesn't jump when a quorum returns (`docs/reliability.md`, rows 41 to 53). If a lease is
+/// renewed during the outage, lease time must not pass its deadline until a full TTL has elapsed.
+fn lease_time_does_not_jump_after_pause(_dir: &Path) -> TestResult {
     let ms = Duration::from_millis;
     let mut checked = 0;
-    for silence in (0..=10_000).step_by(250) {
+    for outage_ms in (0..=10_000).step_by(250) {
         let ttl = ms(2_000);
         let mut clock = LeaseClock::begin(LeaseTime(0), ms(0));
-        let renewed = clock.step(ms(silence), ms(0));
+        let renewed = clock.step(ms(outage_ms), ms(0));
         let deadline = renewed.after(ttl);
-        for passed in (0..2_000).step_by(100) {
-            let now = ms(silence + passed);
+        for elapsed_ms in (0..2_000).step_by(100) {
+            let now = ms(outage_ms + elapsed_ms);
             let stamp = clock.step(now, now);
             checked += 1;
             if stamp > deadline {
                 return Ok(Err(format!(
-                    "after {silence} ms without a quorum, a renewal was stamped {renewed:?}, so the deadline of its \
-                     lease (TTL {ttl:?}) is {deadline:?}; {passed} ms later the stamp was {stamp:?}, which ends the \
-                     lease {:?} early",
-                    ttl - ms(passed)
+                    "after {outage_ms} ms without a quorum, a renewal was stamped {renewed:?}, so the deadline of its \
+                     lease (TTL {ttl:?}) is {deadline:?}; {elapsed_ms} ms later lease time was {stamp:?}, which \
+                     expires the lease {:?} early",
+                    ttl - ms(elapsed_ms)
                 )));
             }
         }
     }
     Ok(Ok(format!(
-        "{checked} stamps, after 41 different times without a quorum"
+        "checked {checked} lease timestamps across 41 outage lengths"
     )))
 }
 
-/// Invariant W11 without faults: an open watch soon receives what was acknowledged. The calm periods of simulations are
-/// too short for this.
-fn watch_receives_acknowledged_changes(folder: &Path) -> TestResult {
+/// Checks that an open watch promptly receives acknowledged changes when there are no faults (invariant W11). The
+/// fault-free periods in simulations are too short to test this.
+fn watch_receives_acknowledged_changes(dir: &Path) -> TestResult {
     const WRITES: u64 = 50;
-    const SOON: Duration = Duration::from_secs(5);
+    const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
     block_on(async {
-        let single_node = SingleNode::start(folder).await?;
+        let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let everything = Selector {
             namespace: None,
@@ -284,10 +283,10 @@ fn watch_receives_acknowledged_changes(folder: &Path) -> TestResult {
         let mut result = Ok(format!("{WRITES} changes, each delivered after it was acknowledged"));
         for number in 0..WRITES {
             let revision = single_node.register(term, number).await?.applied.revision;
-            let Ok(delivery) = tokio::time::timeout(SOON, watch.next()).await else {
+            let Ok(delivery) = tokio::time::timeout(DELIVERY_TIMEOUT, watch.next()).await else {
                 result = Err(format!(
-                    "revision {revision} was acknowledged, but {SOON:?} later a watch of all instances had received \
-                     nothing after revision {}",
+                    "revision {revision} was acknowledged, but {DELIVERY_TIMEOUT:?} later a watch of all instances \
+                     had received nothing after revision {}",
                     watch.position()
                 ));
                 break;
@@ -305,7 +304,7 @@ fn watch_receives_acknowledged_changes(folder: &Path) -> TestResult {
     })
 }
 
-/// Creates a GrantLease that another node forwards to the leader of a term.
+/// Builds a forwarded GrantLease request addressed to the leader of `term`.
 fn grant(term: Term, propose_by_ns: u64) -> ForwardRequest {
     let write = writes::grant(LeaseId::FIRST_CALLER_CHOSEN.as_i64() + term.as_i64());
     ForwardRequest {
@@ -318,11 +317,10 @@ fn grant(term: Term, propose_by_ns: u64) -> ForwardRequest {
     }
 }
 
-/// Invariant I7, where the leader checks the deadline: a write that was delayed on the way is proposed in time or not
-/// at all.
-fn forwarded_write_is_rejected_after_deadline(folder: &Path) -> TestResult {
+/// Checks that the leader rejects a forwarded write that arrives after its deadline (invariant I7).
+fn forwarded_write_is_rejected_after_deadline(dir: &Path) -> TestResult {
     block_on(async {
-        let single_node = SingleNode::start(folder).await?;
+        let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let node = single_node.node();
         let late = node.forwarded(NodeId(2), grant(term, 1)).await.response;
@@ -336,7 +334,7 @@ fn forwarded_write_is_rejected_after_deadline(folder: &Path) -> TestResult {
         }
         Ok(
             if leases_after_late == 0 && matches!(late, Some(Response::Failure(_))) {
-                Ok("a GrantLease after its deadline was rejected, and one in time wasn't".to_owned())
+                Ok("a late GrantLease was rejected and a timely one was accepted".to_owned())
             } else {
                 Err(format!(
                     "a GrantLease that arrived after its deadline got the response {late:?}, and there are \
@@ -347,10 +345,10 @@ fn forwarded_write_is_rejected_after_deadline(folder: &Path) -> TestResult {
     })
 }
 
-/// Row 70: a forwarded write names the term that its sender knows, and the leader of another term rejects it.
-fn forward_for_another_term_is_rejected(folder: &Path) -> TestResult {
+/// Checks that the leader rejects a forwarded write addressed to a different term (`docs/reliability.md`, row 70).
+fn forward_for_another_term_is_rejected(dir: &Path) -> TestResult {
     block_on(async {
-        let single_node = SingleNode::start(folder).await?;
+        let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let node = single_node.node();
         let mut accepted = None;
@@ -379,52 +377,52 @@ fn forward_for_another_term_is_rejected(folder: &Path) -> TestResult {
     })
 }
 
-/// A read index depends on the confirmations of voters, so a node must confirm only the leader that has its vote.
-fn node_confirms_only_the_leader_it_voted_for(folder: &Path) -> TestResult {
+/// Checks that a node confirms only the leader it voted for. Read indexes rely on these confirmations.
+fn node_confirms_only_the_leader_it_voted_for(dir: &Path) -> TestResult {
     block_on(async {
-        let single_node = SingleNode::start(folder).await?;
+        let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let node = single_node.node();
-        let own = node.node_id();
+        let own_id = node.node_id();
         let cases = [
-            (own, term, true),
-            (own, Term(term.0 - 1), false),
-            (own, Term(term.0 + 1), false),
+            (own_id, term, true),
+            (own_id, Term(term.0 - 1), false),
+            (own_id, Term(term.0 + 1), false),
             (NodeId(2), term, false),
             (NodeId(2), Term(term.0 - 1), false),
         ];
-        let mut wrong = None;
-        for (leader, of, right) in cases {
+        let mut mismatch = None;
+        for (leader, leader_term, should_confirm) in cases {
             let request = ForwardRequest {
                 seq: 1,
-                term: of.0,
+                term: leader_term.0,
                 request: Some(Request::ConfirmLeader(ConfirmLeaderRequest {})),
             };
             let response = node.forwarded(leader, request).await.response;
-            if matches!(response, Some(Response::ConfirmedThrough(_))) != right {
-                wrong = Some((leader, of, response));
+            if matches!(response, Some(Response::ConfirmedThrough(_))) != should_confirm {
+                mismatch = Some((leader, leader_term, response));
                 break;
             }
         }
         node.shut_down().await;
         drop(node);
         single_node.stop().await?;
-        Ok(match wrong {
-            Some((leader, of, response)) => Err(format!(
-                "node {own} voted for itself in term {term}, but when it was asked to confirm node {leader} in term \
-                 {of}, it responded {response:?}"
+        Ok(match mismatch {
+            Some((leader, leader_term, response)) => Err(format!(
+                "node {own_id} voted for itself in term {term}, but when it was asked to confirm node {leader} in term \
+                 {leader_term}, it responded {response:?}"
             )),
             None => Ok(format!("{} requests, each answered according to the vote", cases.len())),
         })
     })
 }
 
-/// All pages of a list must have the revision of the first one, whatever is written meanwhile.
-fn list_pages_have_one_revision(folder: &Path) -> TestResult {
+/// Checks that all pages of a list have the same revision, despite concurrent writes.
+fn list_pages_have_one_revision(dir: &Path) -> TestResult {
     const BEFORE: u64 = 10;
     const BETWEEN: u64 = 5;
     block_on(async {
-        let single_node = SingleNode::start(folder).await?;
+        let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let node = single_node.node();
         for number in 0..BEFORE {
@@ -435,7 +433,7 @@ fn list_pages_have_one_revision(folder: &Path) -> TestResult {
         for number in BEFORE..BEFORE + BETWEEN {
             single_node.register(term, number).await?;
         }
-        let (next, present) = (
+        let (next, current) = (
             node.pins().get(pin).ok_or("the state is no longer pinned"),
             node.state(),
         );
@@ -444,7 +442,7 @@ fn list_pages_have_one_revision(folder: &Path) -> TestResult {
         single_node.stop().await?;
         let next = next?;
         let summary = |state: &State| (state.revision(), state.instance_count());
-        if summary(&present) == summary(&first) {
+        if summary(&current) == summary(&first) {
             return Err("the writes between the pages changed nothing".into());
         }
         Ok(if summary(&next) == summary(&first) {
@@ -472,8 +470,8 @@ mod tests {
     fn directed_tests_pass_without_injected_bugs() {
         // The omitted test has a counterpart in `tests/storage/failure.rs`.
         for (name, test) in ALL.iter().filter(|(name, _)| *name != NEEDS_COMMAND_LINE) {
-            let folder = tempfile::tempdir().unwrap();
-            match run_with_timeout(*test, folder.path()).unwrap() {
+            let dir = tempfile::tempdir().unwrap();
+            match run_with_timeout(*test, dir.path()).unwrap() {
                 Ok(checked) => println!("{name}: {checked}"),
                 Err(description) => panic!("{name}: {description}"),
             }

@@ -1,5 +1,5 @@
-//! Runs the harnesses as child processes, with a bug injected through their environment: the simulation of one seed, a
-//! scenario with real processes, and the checkers. Their violations are parsed from what they print.
+//! Runs simulations, process scenarios and checkers as child processes. Bugs are enabled through the child's
+//! environment, and violations are parsed from its output.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use super::{InjectedBug, OUTPUT_LINES, single_node::SetupError};
 use crate::simulate::{
     Seed, SeedRun,
-    child::{self, FAILPOINTS_VAR, Folders, ProgramOutput},
+    child::{self, FAILPOINTS_VAR, ProgramOutput, ScratchDirs},
     run_seed,
 };
 
@@ -20,8 +20,8 @@ use crate::simulate::{
 const NODES: usize = 3;
 /// The length of the phase with random faults, in simulated seconds.
 const SECONDS: u64 = 12;
-/// The maximum duration of checking a history.
-const CHECK_MAX: Duration = Duration::from_secs(180);
+/// The timeout for checking a history.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(180);
 /// The prefix of a violation in the output of `check` and `run`.
 const VIOLATION_PREFIX: &str = "VIOLATION ";
 
@@ -32,13 +32,13 @@ pub(super) struct ReportedViolation {
     pub(super) description: String,
 }
 
-/// Simulates one seed, with or without an injected bug, and runs the checkers. If a violation ended the run early, that
-/// is the only result.
+/// Simulates one seed, with or without an injected bug, and runs the checkers. If a violation aborted the run, skips
+/// the checkers and returns just that violation.
 pub(super) fn simulate(
     bug: Option<&InjectedBug>,
     seed: u64,
     delays: u32,
-    folders: &Folders,
+    dirs: &ScratchDirs,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
     let number = Seed {
         number: seed,
@@ -50,7 +50,7 @@ pub(super) fn simulate(
         number,
         SECONDS,
         delays,
-        folders,
+        dirs,
         bug.map(failpoints_value).as_deref(),
     )
     .map_err(|error| format!("seed {seed}: {error}"))?;
@@ -68,49 +68,54 @@ pub(super) fn simulate(
     } = &seed_run
         && !report.aborted
     {
-        findings.extend(check(history, &folders.disk)?);
+        findings.extend(check(history, &dirs.disk)?);
     }
     Ok(findings)
 }
 
-/// Runs a scenario with real processes, built with the feature `failpoints`, with or without an injected bug.
+/// Runs a scenario with real processes, built with the `failpoints` feature, with or without an injected bug.
 pub(super) fn run_processes(
     bug: Option<&InjectedBug>,
     scenario: &str,
     seed: u64,
     timeout: Duration,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
-    // End it with SIGTERM, so that it can unmount its disks.
+    // If this process dies, send the child SIGTERM rather than SIGKILL so that it can unmount its disks.
     let mut command = child::command(&std::env::current_exe()?, Signal::TERM);
     command.args(["run", "--seed", &seed.to_string(), "--only", scenario, "--binary"]);
     command.arg(sibling_program("roster-fault-injection")?);
-    run_command(scenario, with_bug(&mut command, bug), folder, timeout)
+    run_command(scenario, with_bug(&mut command, bug), dir, timeout)
 }
 
 fn check(history: &Path, disk: &Path) -> Result<Vec<ReportedViolation>, SetupError> {
-    let folder = tempfile::tempdir_in(disk)?;
+    let dir = tempfile::tempdir_in(disk)?;
     let mut command = child::command(&std::env::current_exe()?, Signal::KILL);
     command.arg("check").arg(history);
-    run_command("`faults check`", with_bug(&mut command, None), folder.path(), CHECK_MAX)
+    run_command(
+        "`faults check`",
+        with_bug(&mut command, None),
+        dir.path(),
+        CHECK_TIMEOUT,
+    )
 }
 
-/// Runs a command of this program and parses the violations that it prints.
+/// Runs a `faults` subcommand and parses the violations it prints.
 fn run_command(
-    what: &str,
+    label: &str,
     command: &mut Command,
-    folder: &Path,
+    dir: &Path,
     timeout: Duration,
 ) -> Result<Vec<ReportedViolation>, SetupError> {
-    let result: ProgramOutput = child::run_to_end(command, folder, timeout)?;
+    let result: ProgramOutput = child::run_to_end(command, dir, timeout)?;
     let findings = parse_violations(&result.output);
     if findings.is_empty() && !result.succeeded() {
-        return Err(format!("{what} exited with {}", result.describe_end(OUTPUT_LINES)).into());
+        return Err(format!("{label} exited with {}", result.describe_exit(OUTPUT_LINES)).into());
     }
     Ok(findings)
 }
 
-/// Returns the path of a program that was built with this one.
+/// Returns the path of a binary in the same directory as the current executable.
 fn sibling_program(name: &str) -> Result<PathBuf, SetupError> {
     let path = std::env::current_exe()?.with_file_name(name);
     if path.exists() {
@@ -119,7 +124,7 @@ fn sibling_program(name: &str) -> Result<PathBuf, SetupError> {
     Err(format!("can't find {}: run scripts/faults --injected-bugs", path.display()).into())
 }
 
-/// Returns the value of `FAILPOINTS` that switches the bug on.
+/// Returns the `FAILPOINTS` value that enables the bug.
 fn failpoints_value(bug: &InjectedBug) -> String {
     format!("{}={}", bug.name, bug.actions)
 }

@@ -1,7 +1,7 @@
-//! Tests a real power cut: a child process writes to a file system in an image file. As soon as the child reports that
-//! its data is durable, the image is copied. The copy contains what a disk would contain after a power cut.
+//! Tests a power cut on a real file system. A child process writes to a mounted disk image. Once the child reports that
+//! its data is durable, the image is copied, which captures what a disk would hold after losing power.
 //!
-//! This needs root, a loop device and ext4. If one of them is missing, the test reports that it couldn't run.
+//! Requires root, a loop device and ext4. Without them, the test reports that it couldn't run.
 
 use std::{fs, io::Write as _, path::Path, time::Duration};
 
@@ -11,20 +11,19 @@ use rustix::process::Signal;
 use super::{OUTPUT_LINES, directed::TestResult, single_node::SetupError, verdict::print_line};
 use crate::simulate::child::{self, FAILPOINTS_VAR};
 
-/// The mount point of the disk, within the directory.
+/// The mount point of the disk, relative to the test directory.
 const DISK: &str = "disk";
 /// The directory for the files that survived the power cut.
-const KEPT: &str = "kept";
-/// The size of the snapshot. It is too large to reach the disk by chance.
+const RECOVERED_DIR: &str = "kept";
+/// The snapshot size, large enough that the data won't reach the disk by accident without an fsync.
 const SNAPSHOT_BYTES: usize = 3_000_000;
 /// The log index of the snapshot.
 const INDEX: u64 = 42;
-/// The maximum duration of the test, on a busy machine.
+/// The test timeout. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Creates the disk, runs the child, copies the image immediately afterwards, and extracts the files of the copy.
-/// `mount` sets up the loop devices, so the kernel removes them with their mounts, and the mounts end with the shell's
-/// namespace.
+/// Creates the disk, runs the child, immediately copies the image, and extracts the files from the copy. Nothing leaks:
+/// the mounts disappear with the shell's mount namespace, and the kernel then releases their loop devices.
 const SCRIPT: &str = r#"
 cd "$1" && mkdir disk cut || exit 1
 truncate -s 64M disk.img && mkfs.ext4 -q disk.img || exit 1
@@ -36,29 +35,29 @@ cp --sparse=always disk.img cut.img
 mount -o loop cut.img cut && cp -a cut kept && umount cut && echo cut
 "#;
 
-/// Rows 27 and 29 of `docs/reliability.md`: a snapshot that the store reports as durable survives a power cut. The log
-/// behind it may already be purged.
-pub(super) fn committed_snapshot_survives_power_cut(folder: &Path) -> TestResult {
+/// Checks that a snapshot survives a power cut once the store reports it as durable, since the log entries it covers
+/// may be purged from then on (`docs/reliability.md`, rows 27 and 29).
+pub(super) fn committed_snapshot_survives_power_cut(dir: &Path) -> TestResult {
     let mut command = child::command(Path::new("unshare"), Signal::TERM);
     command
         .args(["-m", "sh", "-c", SCRIPT, "sh"])
-        .arg(folder)
+        .arg(dir)
         .arg(std::env::current_exe()?)
         .env_remove(FAILPOINTS_VAR)
         .envs(active_failpoints().map(|names| (FAILPOINTS_VAR, names)));
-    let output = child::run_to_end(&mut command, folder, TIMEOUT)?;
+    let output = child::run_to_end(&mut command, dir, TIMEOUT)?;
     if !output.output.contains("mounted") || !output.output.lines().any(|line| line == "cut") {
         return Err(format!(
             "can't create a disk image, which needs root, a loop device and ext4: {}",
-            output.describe_end(OUTPUT_LINES)
+            output.describe_exit(OUTPUT_LINES)
         )
         .into());
     }
-    let kept = folder.join(KEPT);
-    if kept.join("unsynced").exists() {
+    let recovered_dir = dir.join(RECOVERED_DIR);
+    if recovered_dir.join("unsynced").exists() {
         return Err("invalid test: data that was never synced survived the power cut".into());
     }
-    let found = read_back(&kept.join("data"));
+    let found = read_back(&recovered_dir.join("data"));
     Ok(match found {
         Ok(bytes) if bytes == SNAPSHOT_BYTES as u64 => Ok(format!(
             "a committed snapshot of {bytes} bytes survived a power cut undamaged"
@@ -73,7 +72,7 @@ pub(super) fn committed_snapshot_survives_power_cut(folder: &Path) -> TestResult
     })
 }
 
-/// Returns the bugs that are injected into this process, for the child.
+/// Returns this process's active failpoints in `FAILPOINTS` format, to pass on to the child.
 fn active_failpoints() -> Option<String> {
     let names: Vec<String> = fail::list()
         .into_iter()
@@ -92,9 +91,9 @@ fn read_back(data: &Path) -> Result<u64, SetupError> {
     Ok(std::io::copy(&mut latest.read(), &mut std::io::sink())?)
 }
 
-/// Runs the child's part: writes a snapshot to the disk and ends as soon as it is committed.
-pub(super) fn write_snapshot(folder: &Path) -> Result<(), SetupError> {
-    let disk = folder.join(DISK);
+/// Writes and commits a snapshot. Runs in the child process, which exits right afterwards.
+pub(super) fn write_snapshot(dir: &Path) -> Result<(), SetupError> {
+    let disk = dir.join(DISK);
     let data_dir = DataDir::open(&disk.join("data"))?;
     data_dir.save_identity(&super::single_node::identity())?;
     let snapshots = SnapshotStore::open(&data_dir)?;

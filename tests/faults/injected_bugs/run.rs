@@ -1,5 +1,5 @@
-//! The command `faults injected-bugs`: injects each bug of the table, prints which checker caught it, and fails if one wasn't
-//! caught.
+//! The `faults injected-bugs` command. Injects each bug in the table, prints which checker caught it, and fails if any
+//! bug goes undetected.
 
 use std::{
     collections::BTreeSet,
@@ -14,11 +14,11 @@ use super::{
     single_node::SetupError,
     verdict::{Verdict, caught, not_caught, print_error, print_line, print_summary},
 };
-use crate::simulate::child::{self, Folders};
+use crate::simulate::child::{self, ScratchDirs};
 
 /// The minimum number of seeds that are simulated without an injected bug.
 const CONTROL_SEEDS_MIN: u64 = 10;
-/// The maximum duration of a scenario with real processes.
+/// The timeout for a scenario with real processes.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// The options of `faults injected-bugs`.
@@ -27,7 +27,7 @@ pub(crate) struct Arguments {
     /// Run only these injected bugs and crash points
     #[arg(long, num_args = 1.., value_name = "NAME")]
     only: Vec<String>,
-    /// Run only those of one harness
+    /// Run only the tests that use this harness
     #[arg(long, value_parser = ["directed", "simulation", "processes", "crash"])]
     harness: Option<String>,
     /// First seed of each simulation and scenario
@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
     /// Number of simulations to run in parallel
     #[arg(long, default_value_t = 2)]
     jobs: usize,
-    /// Print the injected bugs and crash points, and run nothing
+    /// List the injected bugs and crash points, and exit
     #[arg(long)]
     list: bool,
     /// Skip the control runs, which verify that the checkers find nothing without an injected bug
@@ -50,8 +50,8 @@ pub(crate) struct Arguments {
 
 /// Runs the chosen injected bugs and crash points.
 pub(crate) fn run(arguments: &Arguments) -> ExitCode {
-    if let (Some(part), Some(folder)) = (&arguments.child, &arguments.folder) {
-        return match crash::run_child(part, folder) {
+    if let (Some(mode), Some(dir)) = (&arguments.child, &arguments.folder) {
+        return match crash::run_child(mode, dir) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
                 print_error(&error.to_string());
@@ -74,11 +74,11 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
         return ExitCode::from(2);
     }
     let arguments = arguments.clone();
-    let ended = child::with_scratch(move |folders| {
-        let folders = folders.clone();
-        Runner { arguments, folders }.run()
+    let result = child::with_scratch(move |dirs| {
+        let dirs = dirs.clone();
+        Runner { arguments, dirs }.run()
     });
-    ended.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         print_error(&error.to_string());
         ExitCode::from(2)
     })
@@ -87,14 +87,14 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
 /// One run of the command.
 struct Runner {
     arguments: Arguments,
-    folders: Folders,
+    dirs: ScratchDirs,
 }
 
 impl Runner {
     fn run(&self) -> ExitCode {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let verdicts = self.all();
-        print_summary(&verdicts, began.elapsed())
+        print_summary(&verdicts, started_at.elapsed())
     }
 
     fn all(&self) -> Vec<Verdict> {
@@ -105,7 +105,7 @@ impl Runner {
         verdicts
     }
 
-    fn wanted(&self, name: &str, harness: &str) -> bool {
+    fn is_selected(&self, name: &str, harness: &str) -> bool {
         let arguments = &self.arguments;
         (arguments.only.is_empty() || arguments.only.iter().any(|only| only == name))
             && arguments.harness.as_ref().is_none_or(|only| only == harness)
@@ -114,11 +114,11 @@ impl Runner {
     fn bugs(&self, harness: &str) -> Vec<&'static InjectedBug> {
         INJECTED_BUGS
             .iter()
-            .filter(|bug| kind(bug.harness) == harness && self.wanted(bug.name, harness))
+            .filter(|bug| kind(bug.harness) == harness && self.is_selected(bug.name, harness))
             .collect()
     }
 
-    /// Runs the directed tests in this process, one after another, because a bug is injected into the whole process.
+    /// Runs the directed tests in this process. They run sequentially because failpoints are process-wide.
     fn directed(&self) -> Vec<Verdict> {
         let bugs = self.bugs("directed");
         let tests: BTreeSet<&str> = bugs
@@ -147,16 +147,16 @@ impl Runner {
             });
             verdicts.extend(control.map(Verdict::print));
             for bug in bugs.iter().filter(|bug| bug.caught_by == [test]) {
-                let began = Instant::now();
-                let switched = fail::FailGuard::new(bug.name, bug.actions);
-                let found = self.run_directed(test);
-                drop(switched);
-                let verdict = match found {
-                    Ok(Err(test)) => Verdict::of(
+                let started_at = Instant::now();
+                let failpoint = fail::FailGuard::new(bug.name, bug.actions);
+                let result = self.run_directed(test);
+                drop(failpoint);
+                let verdict = match result {
+                    Ok(Err(description)) => Verdict::of(
                         bug.name,
                         true,
-                        format!("caught by {test} in {:.1?}", began.elapsed()),
-                        &test,
+                        format!("caught by {test} in {:.1?}", started_at.elapsed()),
+                        &description,
                     ),
                     Ok(Ok(summary)) => {
                         Verdict::of(bug.name, false, format!("{test} found no violation: {summary}"), "")
@@ -172,27 +172,27 @@ impl Runner {
     fn crash_points(&self) -> Vec<Verdict> {
         let points = crash::CRASH_POINTS
             .iter()
-            .filter(|point| self.wanted(point.name, "crash"));
-        let walked = points.map(|point| {
-            let began = Instant::now();
-            let found = self.in_temporary_directory(|folder| crash::test_crash_point(point, folder));
-            let verdict = match found {
+            .filter(|point| self.is_selected(point.name, "crash"));
+        let verdicts = points.map(|point| {
+            let started_at = Instant::now();
+            let result = self.in_temporary_directory(|dir| crash::test_crash_point(point, dir));
+            let verdict = match result {
                 Ok(Ok(summary)) => Verdict::of(
                     point.name,
                     true,
-                    format!("passed in {:.1?}: {summary}", began.elapsed()),
+                    format!("passed in {:.1?}: {summary}", started_at.elapsed()),
                     "",
                 ),
-                Ok(Err(test)) => Verdict::of(point.name, false, "failed".to_owned(), &test),
+                Ok(Err(description)) => Verdict::of(point.name, false, "failed".to_owned(), &description),
                 Err(error) => Verdict::not_run(point.name, &error),
             };
             verdict.print()
         });
-        walked.collect()
+        verdicts.collect()
     }
 
-    /// Simulates each seed in a process of its own, with several bugs in parallel but one per process. Then simulates
-    /// as many seeds without a bug as the slowest bug needed.
+    /// Tests several bugs in parallel, using a separate process for each bug and seed. Then, as a control, reruns the
+    /// seeds without a bug, up to the highest seed that was needed to catch one.
     fn simulations(&self) -> Vec<Verdict> {
         let bugs = self.bugs("simulation");
         if bugs.is_empty() {
@@ -203,9 +203,9 @@ impl Runner {
             Harness::Directed { .. } | Harness::Processes { .. } => None,
         });
         let delays: BTreeSet<u32> = delays.collect();
-        let (waiting, done) = (Mutex::new(bugs.into_iter()), Mutex::new(Vec::new()));
+        let (queue, done) = (Mutex::new(bugs.into_iter()), Mutex::new(Vec::new()));
         let work = || {
-            while let Some(bug) = waiting.lock().ok().and_then(|mut waiting| waiting.next()) {
+            while let Some(bug) = queue.lock().ok().and_then(|mut queue| queue.next()) {
                 let verdict = self
                     .simulate(bug)
                     .unwrap_or_else(|error| Verdict::not_run(bug.name, &error))
@@ -240,19 +240,19 @@ impl Runner {
 
     fn simulate(&self, bug: &'static InjectedBug) -> Result<Verdict, SetupError> {
         let Harness::Simulation { seeds, delays } = bug.harness else {
-            return Err("this bug isn't for the simulation".into());
+            return Err("this bug doesn't use the simulation harness".into());
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         let first = self.arguments.seed;
         let mut others = BTreeSet::new();
         for seed in first..first + u64::from(seeds) {
-            let findings = harnesses::simulate(Some(bug), seed, delays, &self.folders)?;
+            let findings = harnesses::simulate(Some(bug), seed, delays, &self.dirs)?;
             if let Some(mut verdict) = caught(bug, &findings, &mut others) {
-                let tried = seed - first + 1;
+                let attempt = seed - first + 1;
                 verdict.line = format!(
-                    "{} with seed {seed} (attempt {tried} of at most {seeds}), in {:.0?}",
+                    "{} with seed {seed} (attempt {attempt} of at most {seeds}), in {:.0?}",
                     verdict.line,
-                    began.elapsed()
+                    started_at.elapsed()
                 );
                 verdict.seed = seed;
                 return Ok(verdict);
@@ -264,12 +264,9 @@ impl Runner {
     fn simulate_control(&self, last: u64, delays: u32) -> Result<Verdict, SetupError> {
         let first = self.arguments.seed;
         let last = last.max(first + CONTROL_SEEDS_MIN - 1);
-        let began = Instant::now();
+        let started_at = Instant::now();
         for seed in first..=last {
-            if let Some(finding) = harnesses::simulate(None, seed, delays, &self.folders)?
-                .into_iter()
-                .next()
-            {
+            if let Some(finding) = harnesses::simulate(None, seed, delays, &self.dirs)?.into_iter().next() {
                 let line = format!("seed {seed}: {} reported a violation", finding.checker);
                 return Ok(Verdict::of("no injected bug", false, line, &finding.description));
             }
@@ -277,89 +274,89 @@ impl Runner {
         let line = format!(
             "{} simulated seeds without a violation, in {:.0?}",
             last - first + 1,
-            began.elapsed()
+            started_at.elapsed()
         );
         Ok(Verdict::of("no injected bug", true, line, ""))
     }
 
-    /// Runs the scenarios one after another, because each needs the whole machine. Then repeats every seed of a
-    /// scenario without a bug.
+    /// Runs the scenarios sequentially, because each needs the whole machine. As a control, reruns each seed without
+    /// the bug.
     fn processes(&self) -> Vec<Verdict> {
         let first = self.arguments.seed;
         let mut verdicts = Vec::new();
         let mut control = BTreeSet::new();
         for bug in self.bugs("processes") {
-            let Harness::Processes { faults, seconds } = bug.harness else {
+            let Harness::Processes { scenario, seconds } = bug.harness else {
                 continue;
             };
-            let longest = Duration::from_secs(u64::from(seconds));
+            let budget = Duration::from_secs(u64::from(seconds));
             let verdict = self
-                .in_temporary_directory(|folder| self.run_scenario(bug, faults, longest, folder))
+                .in_temporary_directory(|dir| self.run_scenario(bug, scenario, budget, dir))
                 .unwrap_or_else(|error| Verdict::not_run(bug.name, &error))
                 .print();
             let last = verdict.seed.max(first);
             verdicts.push(verdict);
             for seed in first..=last {
-                if self.arguments.skip_control_runs || !control.insert((faults, seed)) {
+                if self.arguments.skip_control_runs || !control.insert((scenario, seed)) {
                     continue;
                 }
                 let verdict = self
-                    .in_temporary_directory(|folder| run_control_scenario(faults, seed, folder))
-                    .unwrap_or_else(|error| Verdict::not_run(faults, &error));
+                    .in_temporary_directory(|dir| run_control_scenario(scenario, seed, dir))
+                    .unwrap_or_else(|error| Verdict::not_run(scenario, &error));
                 verdicts.push(verdict.print());
             }
         }
         verdicts
     }
 
-    /// Repeats the scenario with other seeds until the bug is caught or the time is up.
+    /// Runs the scenario with successive seeds until the bug is caught or the time budget runs out.
     fn run_scenario(
         &self,
         bug: &'static InjectedBug,
         scenario: &str,
-        longest: Duration,
-        folder: &Path,
+        budget: Duration,
+        dir: &Path,
     ) -> Result<Verdict, SetupError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut others = BTreeSet::new();
         for seed in self.arguments.seed.. {
-            let left = longest.saturating_sub(began.elapsed());
-            if left.is_zero() {
+            let remaining = budget.saturating_sub(started_at.elapsed());
+            if remaining.is_zero() {
                 break;
             }
-            // The last run may take its full time, so the budget may be exceeded.
-            let findings = harnesses::run_processes(Some(bug), scenario, seed, SCENARIO_TIMEOUT, folder)?;
+            // A run in progress isn't cut short, so the last one may exceed the budget.
+            let findings = harnesses::run_processes(Some(bug), scenario, seed, SCENARIO_TIMEOUT, dir)?;
             if let Some(mut verdict) = caught(bug, &findings, &mut others) {
                 verdict.line = format!(
                     "{} in scenario {scenario} with seed {seed}, in {:.0?}",
                     verdict.line,
-                    began.elapsed()
+                    started_at.elapsed()
                 );
                 verdict.seed = seed;
                 return Ok(verdict);
             }
         }
-        Ok(not_caught(bug, &format!("{longest:?} of scenario {scenario}"), &others))
+        Ok(not_caught(bug, &format!("{budget:?} of scenario {scenario}"), &others))
     }
 
     fn run_directed(&self, test: &str) -> directed::TestResult {
         let test = directed::named(test).ok_or("unknown directed test")?;
-        self.in_temporary_directory(|folder| directed::run_with_timeout(test, folder))
+        self.in_temporary_directory(|dir| directed::run_with_timeout(test, dir))
     }
 
     fn in_temporary_directory<T>(&self, work: impl FnOnce(&Path) -> Result<T, SetupError>) -> Result<T, SetupError> {
         if child::is_interrupted() {
             return Err("interrupted".into());
         }
-        let folder = tempfile::tempdir_in(&self.folders.disk)?;
-        work(folder.path())
+        let dir = tempfile::tempdir_in(&self.dirs.disk)?;
+        work(dir.path())
     }
 }
 
 /// Runs the scenario with the same binary and no injected bug.
-fn run_control_scenario(scenario: &str, seed: u64, folder: &Path) -> Result<Verdict, SetupError> {
-    let found = harnesses::run_processes(None, scenario, seed, SCENARIO_TIMEOUT, folder)?;
-    Ok(match found.into_iter().next() {
+fn run_control_scenario(scenario: &str, seed: u64, dir: &Path) -> Result<Verdict, SetupError> {
+    let result = harnesses::run_processes(None, scenario, seed, SCENARIO_TIMEOUT, dir)?;
+    Ok(match result.into_iter().next() {
         None => {
             let line = format!("scenario {scenario} with seed {seed}: no violation");
             Verdict::of("no injected bug", true, line, "")
@@ -386,7 +383,7 @@ fn describe_bug(bug: &InjectedBug) -> String {
     let budget = match bug.harness {
         Harness::Directed { .. } => "1 run".to_owned(),
         Harness::Simulation { seeds, .. } => format!("{seeds} seeds"),
-        Harness::Processes { faults, seconds } => format!("{seconds} s of scenario {faults}"),
+        Harness::Processes { scenario, seconds } => format!("{seconds} s of scenario {scenario}"),
     };
     format!(
         "{:36} {:10} {} [to be caught by {} within {budget}]",

@@ -1,4 +1,4 @@
-//! A cluster of one node, without an API: the directed tests and the crash points use it.
+//! A single-node cluster without the gRPC API, used by the directed tests and crash point tests.
 
 use std::{error::Error, ops::Deref, path::Path, sync::Arc, time::Duration};
 
@@ -18,10 +18,10 @@ use crate::harness::{
     writes::register_entry,
 };
 
-/// The maximum duration of every step, on a busy machine.
+/// The timeout for each operation. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of log records that are kept behind a snapshot. It is small, so that there is something to purge.
-const KEPT: u64 = 10;
+/// The number of log entries retained behind a snapshot. It is small so that there is something to purge.
+const RETAINED_ENTRIES: u64 = 10;
 
 /// An error that prevents a test from running.
 pub(super) type SetupError = Box<dyn Error + Send + Sync>;
@@ -52,7 +52,7 @@ impl SingleNode {
     /// Starts the node from the contents of a directory.
     pub(super) async fn start(directory: &Path) -> Result<Self, SetupError> {
         let settings = Settings {
-            kept_behind_snapshot: KEPT,
+            kept_behind_snapshot: RETAINED_ENTRIES,
             ..Settings::default()
         };
         Self::start_with(directory, settings).await
@@ -60,7 +60,7 @@ impl SingleNode {
 
     /// Starts the node with the low snapshot threshold that [`SingleNode::snapshot`] requires.
     pub(super) async fn start_for_snapshots(directory: &Path) -> Result<Self, SetupError> {
-        Self::start_with(directory, Settings::short_log(KEPT)).await
+        Self::start_with(directory, Settings::short_log(RETAINED_ENTRIES)).await
     }
 
     async fn start_with(directory: &Path, settings: Settings) -> Result<Self, SetupError> {
@@ -75,15 +75,15 @@ impl SingleNode {
         Ok(Self { inner, log })
     }
 
-    /// Bootstraps a cluster of this node alone, unless it has one, and waits until it leads. Returns its term.
+    /// Bootstraps a single-node cluster if necessary, waits for the node to become leader, and returns its term.
     pub(super) async fn wait_until_leader(&self) -> Result<Term, SetupError> {
         match self.raft.initialize(&[member()]).await {
             Ok(()) | Err(roster::raft::InitializeError::AlreadyInitialized) => {}
             Err(error) => return Err(error.into()),
         }
         let mut leadership = self.raft.leadership();
-        let leads = tokio::time::timeout(TIMEOUT, leadership.wait_for(|now| now.lead.is_some())).await;
-        let lead = leads.map_err(|_elapsed| "the node didn't become the leader")??.lead;
+        let elected = tokio::time::timeout(TIMEOUT, leadership.wait_for(|now| now.lead.is_some())).await;
+        let lead = elected.map_err(|_elapsed| "the node didn't become the leader")??.lead;
         Ok(lead.ok_or("the node isn't the leader")?.term)
     }
 
@@ -107,8 +107,8 @@ impl SingleNode {
     /// Makes the node take a snapshot, and waits until it has purged its log.
     pub(super) async fn snapshot(&self, term: Term) -> Result<(), SetupError> {
         let index = self.commit(term, self.snapshot_entry()).await?.index;
-        // The log is purged in batches, so somewhat more than `KEPT` records may remain.
-        let min_purged = LogIndex(index.0.saturating_sub(2 * KEPT));
+        // The log is purged in batches, so slightly more than `RETAINED_ENTRIES` may remain.
+        let min_purged = LogIndex(index.0.saturating_sub(2 * RETAINED_ENTRIES));
         let result = poll(TIMEOUT, Duration::from_millis(2), async || {
             let status = self.raft.status();
             (status.snapshot_index >= Some(index) && status.purged_index >= Some(min_purged)).then_some(())

@@ -1,20 +1,20 @@
-//! The table of injected bugs: what each breaks, how it is switched on, and who must catch it within what budget.
+//! The table of injected bugs: what each breaks, how to enable it, which checkers must catch it, and their budget.
 
 use super::{Harness, InjectedBug};
 
-/// Simulated runs with random faults, at most this many seeds.
+/// Simulates up to `seeds` seeds with random faults.
 const fn simulation(seeds: u32) -> Harness {
     Harness::Simulation { seeds, delays: 0 }
 }
 
-/// Simulated runs in which messages are also delayed many times, at most this many seeds.
+/// Like [`simulation`], but with extra rounds of delayed messages.
 const fn late_messages(seeds: u32) -> Harness {
     Harness::Simulation { seeds, delays: 12 }
 }
 
-/// A scenario with real processes, for at most this many seconds.
-const fn processes(faults: &'static str, seconds: u32) -> Harness {
-    Harness::Processes { faults, seconds }
+/// Runs a scenario with real processes for up to `seconds` seconds.
+const fn processes(scenario: &'static str, seconds: u32) -> Harness {
+    Harness::Processes { scenario, seconds }
 }
 
 /// A directed test.
@@ -25,7 +25,7 @@ const fn directed(test: &'static str) -> Harness {
 /// The action for bugs that are always active, on every node.
 const ALWAYS: &str = "return";
 
-/// All injected bugs. One of the checkers in `caught_by` must report the bug, whatever the others report.
+/// All injected bugs. A bug is caught only if a checker listed in `caught_by` reports it.
 #[rustfmt::skip] // a table is easiest to read with one row per line
 pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     // Reads.
@@ -35,15 +35,15 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "age-too-young", effect: "stale responses claim to be fresher than they are", actions: ALWAYS, harness: processes("isolate-follower", 600), caught_by: &["I6"] },
     InjectedBug { name: "confirms-any-leader", effect: "a node confirms a leader that doesn't have its vote", actions: ALWAYS, harness: directed("node_confirms_only_the_leader_it_voted_for"), caught_by: &["node_confirms_only_the_leader_it_voted_for"] },
     InjectedBug { name: "page-of-another-revision", effect: "the pages of one list have different revisions", actions: ALWAYS, harness: simulation(40), caught_by: &["I4a", "I4b"] },
-    InjectedBug { name: "page-of-another-revision", effect: "the next page of a list contains writes that are later than the first page", actions: ALWAYS, harness: directed("list_pages_have_one_revision"), caught_by: &["list_pages_have_one_revision"] },
+    InjectedBug { name: "page-of-another-revision", effect: "the next page of a list contains writes made after the first page", actions: ALWAYS, harness: directed("list_pages_have_one_revision"), caught_by: &["list_pages_have_one_revision"] },
     // Writes.
     InjectedBug { name: "unknown-called-not-applied", effect: "a write that may have been appended is reported as not applied and retried", actions: ALWAYS, harness: simulation(40), caught_by: &["I2"] },
-    InjectedBug { name: "request-ids-ignored", effect: "a repeated attempt of a call takes effect again", actions: ALWAYS, harness: simulation(20), caught_by: &["I2", "I4a"] },
+    InjectedBug { name: "request-ids-ignored", effect: "a retried write is applied twice", actions: ALWAYS, harness: simulation(20), caught_by: &["I2", "I4a"] },
     InjectedBug { name: "deadline-starts-at-arrival", effect: "an attempt that was delayed between two nodes is applied after its caller gave up", actions: ALWAYS, harness: simulation(100), caught_by: &["I7"] },
     InjectedBug { name: "deadline-starts-at-arrival", effect: "a leader accepts a forwarded write after its deadline", actions: ALWAYS, harness: directed("forwarded_write_is_rejected_after_deadline"), caught_by: &["forwarded_write_is_rejected_after_deadline"] },
     InjectedBug { name: "applied-differently", effect: "two nodes apply an entry differently", actions: "5%return", harness: simulation(20), caught_by: &["R3"] },
     InjectedBug { name: "applied-again-after-restart", effect: "after a restart, the last entries in the snapshot are applied again", actions: ALWAYS, harness: simulation(40), caught_by: &["R3", "R2", "R1", "I1"] },
-    InjectedBug { name: "revision-from-the-records", effect: "the revision goes back when a node restarts or installs a snapshot", actions: ALWAYS, harness: simulation(40), caught_by: &["R1", "R2", "R3"] },
+    InjectedBug { name: "revision-from-the-records", effect: "the revision regresses when a node restarts or installs a snapshot", actions: ALWAYS, harness: simulation(40), caught_by: &["R1", "R2", "R3"] },
     InjectedBug { name: "snapshot-half-installed", effect: "an installed snapshot changes what readers see, but apply continues with the old state", actions: ALWAYS, harness: simulation(40), caught_by: &["R3", "R2", "R1", "I4a", "I4b"] },
     // Durability.
     InjectedBug { name: "append-acknowledged-before-sync", effect: "a write is acknowledged before its fsync, and may be lost", actions: ALWAYS, harness: simulation(60), caught_by: &["D1", "D2", "I2", "I1"] },
@@ -52,25 +52,25 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "log-sync-skipped", effect: "the log's writer skips its syncs", actions: ALWAYS, harness: directed("confirmed_append_is_synced"), caught_by: &["confirmed_append_is_synced"] },
     InjectedBug { name: "log-sync-skipped", effect: "an acknowledged write is lost in a power cut of all nodes", actions: ALWAYS, harness: processes("power-cut-all", 180), caught_by: &["D1", "I2", "I1"] },
     InjectedBug { name: "write-error-ignored", effect: "a failed sync is ignored", actions: ALWAYS, harness: processes("sync-error", 120), caught_by: &["fsync-error-ends-the-node", "D1"] },
-    InjectedBug { name: "lost-log-accepted", effect: "a node that lost acknowledged log records rejoins the cluster unnoticed", actions: ALWAYS, harness: processes("rolled-back", 180), caught_by: &["rolled-back-is-noticed", "D1"] },
+    InjectedBug { name: "lost-log-accepted", effect: "a node that lost acknowledged log entries rejoins the cluster unnoticed", actions: ALWAYS, harness: processes("rolled-back", 180), caught_by: &["rolled-back-is-noticed", "D1"] },
     InjectedBug { name: "snapshot-not-synced", effect: "the log is purged before the snapshot that replaces it is synced", actions: ALWAYS, harness: directed("committed_snapshot_survives_power_cut"), caught_by: &["committed_snapshot_survives_power_cut"] },
-    InjectedBug { name: "commit-marker-waits", effect: "revisions go back after kill -9 of all nodes", actions: ALWAYS, harness: directed("commit_marker_survives_kill"), caught_by: &["commit_marker_survives_kill"] },
+    InjectedBug { name: "commit-marker-waits", effect: "revisions regress after kill -9 of all nodes", actions: ALWAYS, harness: directed("commit_marker_survives_kill"), caught_by: &["commit_marker_survives_kill"] },
     // Disks and logs.
-    InjectedBug { name: "full-disk-ends-the-node", effect: "a node ends because its disk is full", actions: ALWAYS, harness: processes("full-disk", 120), caught_by: &["no-node-ends-by-itself"] },
+    InjectedBug { name: "full-disk-ends-the-node", effect: "a node exits because its disk is full", actions: ALWAYS, harness: processes("full-disk", 120), caught_by: &["no-node-ends-by-itself"] },
     InjectedBug { name: "disks-of-followers-ignored", effect: "the leader accepts data that its followers have no space for", actions: ALWAYS, harness: processes("full-disks", 300), caught_by: &["full-disk-refuses-registrations"] },
     InjectedBug { name: "log-output-blocks", effect: "a leader stops all writes if nobody reads its log output", actions: ALWAYS, harness: processes("unread-log", 180), caught_by: &["gap", "A1", "A2"] },
     // Leases.
     InjectedBug { name: "renewal-acknowledged-before-commit", effect: "a leader confirms renewals before they are committed", actions: ALWAYS, harness: simulation(40), caught_by: &["L1", "L3"] },
     InjectedBug { name: "stamp-leaps-after-pause", effect: "after a pause of all nodes, the lease clock jumps ahead", actions: ALWAYS, harness: processes("pause-all", 300), caught_by: &["L1"] },
     InjectedBug { name: "stamp-leaps-after-pause", effect: "the lease clock jumps ahead after a pause", actions: ALWAYS, harness: directed("lease_time_does_not_jump_after_pause"), caught_by: &["lease_time_does_not_jump_after_pause"] },
-    InjectedBug { name: "clock-ahead-at-election", effect: "leases end early when the leader changes", actions: ALWAYS, harness: simulation(20), caught_by: &["L1"] },
+    InjectedBug { name: "clock-ahead-at-election", effect: "leases expire early when the leader changes", actions: ALWAYS, harness: simulation(20), caught_by: &["L1"] },
     InjectedBug { name: "ttls-begin-anew-at-election", effect: "each election restarts all TTLs", actions: ALWAYS, harness: simulation(20), caught_by: &["L2"] },
-    InjectedBug { name: "lease-clock-too-slow", effect: "leases end too late", actions: ALWAYS, harness: simulation(40), caught_by: &["L2"] },
-    InjectedBug { name: "lease-outlives-its-deadline", effect: "leases continue after the deadline that the log determines", actions: ALWAYS, harness: simulation(20), caught_by: &["L4", "I4a"] },
+    InjectedBug { name: "lease-clock-too-slow", effect: "leases expire too late", actions: ALWAYS, harness: simulation(40), caught_by: &["L2"] },
+    InjectedBug { name: "lease-outlives-its-deadline", effect: "leases outlive their replicated deadline", actions: ALWAYS, harness: simulation(20), caught_by: &["L4", "I4a"] },
     InjectedBug { name: "unconfirmed-renewal-not-stale", effect: "a response with unconfirmed renewals claims to be linearizable", actions: ALWAYS, harness: simulation(20), caught_by: &["I6"] },
     InjectedBug { name: "ended-lease-renewed", effect: "the renewal of a lease that has ended is confirmed", actions: ALWAYS, harness: simulation(20), caught_by: &["L3"] },
     InjectedBug { name: "instance-outlives-its-lease", effect: "an instance remains after its lease has ended", actions: ALWAYS, harness: simulation(20), caught_by: &["L2", "L4", "L5", "I4a", "I4b"] },
-    InjectedBug { name: "lease-ends-in-parts", effect: "the end of a lease removes its instances in several revisions", actions: ALWAYS, harness: simulation(20), caught_by: &["L4", "I1", "I4a", "I4b", "W5"] },
+    InjectedBug { name: "lease-ends-in-parts", effect: "ending a lease removes its instances across several revisions", actions: ALWAYS, harness: simulation(20), caught_by: &["L4", "I1", "I4a", "I4b", "W5"] },
     InjectedBug { name: "forward-of-another-term", effect: "a leader accepts writes that were forwarded to another term", actions: ALWAYS, harness: directed("forward_for_another_term_is_rejected"), caught_by: &["forward_for_another_term_is_rejected"] },
     // Availability.
     InjectedBug { name: "forward-refused", effect: "a healthy follower rejects one call in ten", actions: "10%return", harness: simulation(60), caught_by: &["A1"] },

@@ -1,4 +1,4 @@
-//! The results of the injected bugs, and how they are printed.
+//! Collects and prints the results of injected bug runs.
 
 use std::{collections::BTreeSet, io::Write as _, process::ExitCode, time::Duration};
 
@@ -15,12 +15,12 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    pub(super) fn of(name: &str, good: bool, line: String, story: &str) -> Self {
+    pub(super) fn of(name: &str, passed: bool, line: String, description: &str) -> Self {
         Self {
             name: name.to_owned(),
-            passed: good,
+            passed,
             line,
-            description: story.to_owned(),
+            description: description.to_owned(),
             seed: 0,
         }
     }
@@ -31,61 +31,61 @@ impl Verdict {
 
     pub(super) fn print(self) -> Self {
         let mark = if self.passed { "ok  " } else { "FAIL" };
-        let mut told = format!("{mark} {:36} {}", self.name, self.line);
+        let mut text = format!("{mark} {:36} {}", self.name, self.line);
         for line in self.description.lines() {
-            told.push_str("\n         ");
-            told.push_str(line);
+            text.push_str("\n         ");
+            text.push_str(line);
         }
-        print_line(&told);
+        print_line(&text);
         self
     }
 }
 
 /// Prints a summary of all results.
-pub(super) fn print_summary(verdicts: &[Verdict], took: Duration) -> ExitCode {
-    let escaped: Vec<&Verdict> = verdicts.iter().filter(|verdict| !verdict.passed).collect();
+pub(super) fn print_summary(verdicts: &[Verdict], elapsed: Duration) -> ExitCode {
+    let failures: Vec<&Verdict> = verdicts.iter().filter(|verdict| !verdict.passed).collect();
     print_line(&format!(
         "\ninjected bugs: {} runs in {:.0?}, {} passed, {} failed",
         verdicts.len(),
-        took,
-        verdicts.len() - escaped.len(),
-        escaped.len()
+        elapsed,
+        verdicts.len() - failures.len(),
+        failures.len()
     ));
-    for verdict in &escaped {
+    for verdict in &failures {
         print_line(&format!("  FAIL {}: {}", verdict.name, verdict.line));
     }
-    if escaped.is_empty() {
+    if failures.is_empty() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE
     }
 }
 
-/// Returns a verdict if one of the checkers that must catch the bug reported it. Otherwise adds the names of the
-/// checkers that reported anything to `others`.
+/// Returns a passing verdict if one of the expected checkers caught the bug. Otherwise adds the names of any other
+/// checkers that fired to `others`.
 pub(super) fn caught(
     bug: &InjectedBug,
     findings: &[ReportedViolation],
     others: &mut BTreeSet<String>,
 ) -> Option<Verdict> {
-    let by_name = findings
+    let expected = findings
         .iter()
         .find(|finding| bug.caught_by.contains(&finding.checker.as_str()));
-    let also: BTreeSet<&str> = findings.iter().map(|finding| finding.checker.as_str()).collect();
-    let Some(finding) = by_name else {
-        others.extend(also.into_iter().map(str::to_owned));
+    let checkers: BTreeSet<&str> = findings.iter().map(|finding| finding.checker.as_str()).collect();
+    let Some(finding) = expected else {
+        others.extend(checkers.into_iter().map(str::to_owned));
         return None;
     };
-    let also: Vec<&str> = also.into_iter().filter(|name| *name != finding.checker).collect();
-    let also = if also.is_empty() {
+    let checkers: Vec<&str> = checkers.into_iter().filter(|name| *name != finding.checker).collect();
+    let checkers = if checkers.is_empty() {
         String::new()
     } else {
-        format!(" (also reported by {})", also.join(", "))
+        format!(" (also reported by {})", checkers.join(", "))
     };
     Some(Verdict::of(
         bug.name,
         true,
-        format!("caught by {}{also}", finding.checker),
+        format!("caught by {}{checkers}", finding.checker),
         &finding.description,
     ))
 }
@@ -106,10 +106,10 @@ pub(super) fn not_caught(bug: &InjectedBug, budget: &str, others: &BTreeSet<Stri
 
 /// Prints a line.
 pub(super) fn print_line(line: &str) {
-    // Ignore errors, because the reader of the output may have closed it.
-    let _left = writeln!(std::io::stdout(), "{line}");
+    // Ignore write errors: stdout may be a closed pipe.
+    let _written = writeln!(std::io::stdout(), "{line}");
 }
 
 pub(super) fn print_error(line: &str) {
-    let _left = writeln!(std::io::stderr(), "{line}");
+    let _written = writeln!(std::io::stderr(), "{line}");
 }

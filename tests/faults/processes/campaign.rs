@@ -30,29 +30,29 @@ use crate::{
     traffic,
 };
 
-/// The number of clients of each cluster: two of most kinds.
+/// The number of clients per cluster, enough to run two of most client kinds.
 const CLIENTS: u32 = 13;
 /// Possible paths of libfaketime's library for multi-threaded programs.
-const FAKE_CLOCKS: [&str; 3] = [
+const LIBFAKETIME_PATHS: [&str; 3] = [
     "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
     "/usr/lib/faketime/libfaketimeMT.so.1",
 ];
 const REPORT: &str = "report.txt";
-/// A file in a run's folder that exists until the run has its verdict. If it is still there after the tool has exited,
-/// the folder wasn't kept on purpose, and `scripts/faults` removes its disk images.
-const UNDER_WAY: &str = "under-way";
-/// The maximum time after the last fault until every node answers again, unless the machine is busy. The nodes were
-/// down only for seconds, so none of them needs a large snapshot.
-const HEALED_WITHIN: Duration = Duration::from_secs(30);
+/// A marker file that exists in a run's directory while the run is in progress. A leftover marker tells
+/// `scripts/faults` that the run was interrupted rather than kept on purpose, so its disk images can be deleted.
+const IN_PROGRESS_MARKER: &str = "under-way";
+/// The time limit for all nodes to recover after the last fault. Not enforced on a busy machine. Nodes are down only
+/// for seconds, so none of them needs a large snapshot.
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Injects faults into real processes and checks what clients saw
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct Arguments {
-    /// Seed of all random choices [default: a random one, which is printed]
+    /// Seed for all random choices [default: a random one, which is printed]
     #[arg(long)]
     seed: Option<u64>,
-    /// Inject random faults for so many minutes, instead of running each scenario once
+    /// Inject random faults for this many minutes, instead of running each scenario once
     #[arg(long)]
     minutes: Option<f64>,
     /// Names of the scenarios to run [default: all]
@@ -78,8 +78,8 @@ pub(crate) struct Arguments {
     binary: PathBuf,
 }
 
-/// Prints a line. Ignores errors, because the reader of the output may have gone.
-pub(crate) fn say(line: impl AsRef<str>) {
+/// Prints a line. Ignores write errors, because stdout may be a closed pipe.
+pub(crate) fn print_line(line: impl AsRef<str>) {
     let mut out = io::stdout().lock();
     let _written = writeln!(out, "{}", line.as_ref()).and_then(|()| out.flush());
 }
@@ -89,14 +89,14 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
     if arguments.list {
         for scenario in SCENARIOS {
             let seconds = scenario.expected().as_secs();
-            say(format!("{:<28} {seconds:>4} s  {}", scenario.name, scenario.about));
+            print_line(format!("{:<28} {seconds:>4} s  {}", scenario.name, scenario.about));
         }
-        say(expected(&SCENARIOS.iter().collect::<Vec<_>>()));
+        print_line(expected(&SCENARIOS.iter().collect::<Vec<_>>()));
         return ExitCode::SUCCESS;
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return failed(&error),
+        Err(error) => return report_error(&error),
     };
     // This must run on the main thread, because the kernel kills the nodes when the thread that started them exits.
     let outcome = runtime.block_on(async {
@@ -113,52 +113,55 @@ pub(crate) fn run(arguments: &Arguments) -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
-        Err(error) => failed(&error),
+        Err(error) => report_error(&error),
     }
 }
 
-/// Returns a text with the number of scenarios and their total duration.
+/// Formats the number of scenarios and their estimated total duration.
 fn expected(scenarios: &[&Scenario]) -> String {
     let all: Duration = scenarios.iter().map(|scenario| scenario.expected()).sum();
     let minutes = all.as_secs_f64() / 60.0;
     format!("{} scenarios, about {minutes:.0} minutes", scenarios.len())
 }
 
-fn failed(error: &io::Error) -> ExitCode {
-    say(format!("faults: {error}"));
+fn report_error(error: &io::Error) -> ExitCode {
+    print_line(format!("faults: {error}"));
     ExitCode::from(2)
 }
 
-/// The settings of all runs.
+/// The settings shared by all runs.
 struct Campaign<'a> {
     arguments: &'a Arguments,
     disks: Disks,
     fake_clock: Option<PathBuf>,
-    folder: PathBuf,
+    dir: PathBuf,
     binary: PathBuf,
 }
 
-/// Does all runs and prints the summary. Returns whether there was no violation.
+/// Runs the campaign and prints the summary. Returns true if there were no violations.
 async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
     let started_at = Instant::now();
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
     let chosen = chosen(&arguments.only)?;
-    let folder = arguments.dir.join(format!("run-{}", std::process::id()));
-    fs::create_dir_all(&folder)?;
+    let dir = arguments.dir.join(format!("run-{}", std::process::id()));
+    fs::create_dir_all(&dir)?;
     let binary = fs::canonicalize(&arguments.binary)
         .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", arguments.binary.display())))?;
     let campaign = Campaign {
         arguments,
-        disks: Disks::find_out(&folder),
-        fake_clock: FAKE_CLOCKS.iter().map(PathBuf::from).find(|library| library.exists()),
-        folder,
+        disks: Disks::detect(&dir),
+        fake_clock: LIBFAKETIME_PATHS
+            .iter()
+            .map(PathBuf::from)
+            .find(|library| library.exists()),
+        dir,
         binary,
     };
-    say(format!("seed {seed}"));
-    if let Disks::Folders(reason) = &campaign.disks {
-        say(format!(
+    print_line(format!("seed {seed}"));
+    if let Disks::Directories(reason) = &campaign.disks {
+        print_line(format!(
             "some disk faults will be skipped, because the nodes have no disk images: {reason}"
         ));
     }
@@ -167,28 +170,28 @@ async fn run_campaign(arguments: &Arguments) -> io::Result<bool> {
         Some(minutes) => {
             let duration = Duration::from_secs_f64(minutes * 60.0);
             for round in 0.. {
-                let left = duration.saturating_sub(started_at.elapsed());
-                if left < ROUND / 4 && round > 0 {
+                let remaining = duration.saturating_sub(started_at.elapsed());
+                if remaining < ROUND / 4 && round > 0 {
                     break;
                 }
-                let kind = RunKind::Random(left.min(ROUND));
-                total.add(campaign.one(kind, seed.wrapping_add(round)).await?);
+                let kind = RunKind::Random(remaining.min(ROUND));
+                total.add(campaign.run_once(kind, seed.wrapping_add(round)).await?);
             }
         }
         None => {
-            say(expected(&chosen));
+            print_line(expected(&chosen));
             for scenario in chosen {
-                total.add(campaign.one(RunKind::Scenario(scenario), seed).await?);
+                total.add(campaign.run_once(RunKind::Scenario(scenario), seed).await?);
             }
         }
     }
-    total.spent = started_at.elapsed();
-    say(format!("\n{total}"));
+    total.elapsed = started_at.elapsed();
+    print_line(format!("\n{total}"));
     if arguments.ledger {
         Line::of("processes", &total, seed).append()?;
     }
-    // This fails if the folder of a run was kept.
-    let _kept = fs::remove_dir(&campaign.folder);
+    // Remove the campaign directory only if it is empty, that is, if no run's files were kept.
+    let _removed = fs::remove_dir(&campaign.dir);
     Ok(total.violations.is_empty())
 }
 
@@ -206,8 +209,8 @@ fn chosen(only: &[String]) -> io::Result<Vec<&'static Scenario>> {
 impl Campaign<'_> {
     fn plan(&self, kind: RunKind, seed: u64) -> Plan {
         let requested_nodes = self.arguments.nodes.as_deref().and_then(|nodes| nodes.parse().ok());
-        // Clocks jump in every fourth cluster, and another fourth logs into pipes.
-        let (jumps, piped) = match kind {
+        // A quarter of the random runs enable clock jumps, and another quarter pipe their log output.
+        let (clock_jumps, piped) = match kind {
             RunKind::Scenario(scenario) => (scenario.jumps_clocks(), scenario.leaves_output_unread()),
             RunKind::Random(_) => (seed.is_multiple_of(4), seed % 4 == 2),
         };
@@ -225,19 +228,19 @@ impl Campaign<'_> {
             binary: self.binary.clone(),
             disks: self.disks.clone(),
             flags: flags.iter().map(|&flag| flag.to_owned()).collect(),
-            fake_clock: self.fake_clock.clone().filter(|_| jumps),
+            fake_clock: self.fake_clock.clone().filter(|_| clock_jumps),
             piped,
             late_member: matches!(kind, RunKind::Scenario(scenario) if scenario.late_member),
         }
     }
 
     /// Starts a cluster, injects the faults, and checks the history.
-    async fn one(&self, kind: RunKind, seed: u64) -> io::Result<Findings> {
+    async fn run_once(&self, kind: RunKind, seed: u64) -> io::Result<Findings> {
         let started_at = Instant::now();
         let plan = self.plan(kind, seed);
-        let folder = self.folder.join(format!("{}-{}-{seed}", kind.name(), plan.nodes));
-        fs::create_dir_all(&folder)?;
-        fs::write(folder.join(UNDER_WAY), "")?;
+        let dir = self.dir.join(format!("{}-{}-{seed}", kind.name(), plan.nodes));
+        fs::create_dir_all(&dir)?;
+        fs::write(dir.join(IN_PROGRESS_MARKER), "")?;
         let replay = match kind {
             RunKind::Scenario(scenario) => format!("--seed {seed} --nodes {} --only {}", plan.nodes, scenario.name),
             RunKind::Random(duration) => format!(
@@ -252,75 +255,75 @@ impl Campaign<'_> {
             nodes: u32::try_from(plan.nodes).unwrap_or(u32::MAX),
             replay: format!("scripts/faults {replay}"),
         };
-        say(format!(
+        print_line(format!(
             "\n{} ({} nodes, seed {seed}), faults by start time:",
             kind.name(),
             plan.nodes
         ));
-        let (machine, others) = (LoadMonitor::watch(), other_campaigns());
-        let (history, mut findings) = match self.play(kind, &plan, run.clone(), &folder).await {
+        let (load_monitor, others) = (LoadMonitor::start(), other_campaigns());
+        let (history, mut findings) = match self.execute(kind, &plan, run.clone(), &dir).await {
             Ok(result) => result,
             Err(error) => {
-                // Continue with the next cluster. This one proved nothing, which counts as a violation.
+                // Report the harness failure as a violation, and move on to the next run.
                 let mut findings = Findings::default();
                 findings.violation(HARNESS, error.to_string());
                 (History::new(run), findings)
             }
         };
-        let busy = machine.was_busy();
-        drop(machine);
+        let busy = load_monitor.was_busy();
+        drop(load_monitor);
         findings.other_campaigns = others.max(other_campaigns());
         if let Some(busy) = &busy {
-            // The load may explain a violation, but it doesn't excuse one.
+            // Mention the load as a debugging hint. The violations still fail the run.
             for finding in &mut findings.violations {
                 finding.description = format!("{} (the machine was busy: {busy})", finding.description);
             }
-            say(format!(
+            print_line(format!(
                 "  the machine was busy, so A1, gaps and recovery are not checked, and other limits are relaxed: {busy}"
             ));
         }
-        judge(kind, &history, busy.is_some(), &folder, &mut findings)?;
+        check_history(kind, &history, busy.is_some(), &dir, &mut findings)?;
         findings.runs = 1;
-        findings.spent = started_at.elapsed();
+        findings.elapsed = started_at.elapsed();
         findings.count(&history);
-        self.print_result(kind, &findings, &folder, &history);
+        self.print_result(kind, &findings, &dir, &history);
         if findings.violations.is_empty() && !self.arguments.keep {
-            fs::remove_dir_all(&folder)?;
+            fs::remove_dir_all(&dir)?;
         } else {
-            fs::remove_file(folder.join(UNDER_WAY))?;
+            fs::remove_file(dir.join(IN_PROGRESS_MARKER))?;
         }
         Ok(findings)
     }
 
-    /// Runs the cluster and returns its history. A scenario that fails halfway is a violation, and the history up to
-    /// that point is still checked.
-    async fn play(&self, kind: RunKind, plan: &Plan, run: Run, folder: &Path) -> io::Result<(History, Findings)> {
+    /// Runs the cluster and returns its history. If the scenario fails partway through, records a violation and returns
+    /// the partial history so that it is still checked.
+    async fn execute(&self, kind: RunKind, plan: &Plan, run: Run, dir: &Path) -> io::Result<(History, Findings)> {
         let options = traffic::Options {
             seed: run.seed,
             ..traffic::Options::default()
         };
-        let mut test = TestRun::open(plan, run, options, folder).await?;
+        let mut test = TestRun::open(plan, run, options, dir).await?;
         test.wait(WARM_UP).await;
         let result = match kind {
             RunKind::Scenario(scenario) => scenario.run(&mut test).await,
             RunKind::Random(duration) => random::round(&mut test, duration).await,
         };
         if let Err(error) = result {
-            let description = format!("the run failed halfway: {error}");
+            let description = format!("the run was aborted: {error}");
             test.findings.violation(HARNESS, description);
         }
-        test.settle(kind.calm_end()).await
+        test.finish(kind.cooldown()).await
     }
 
-    fn print_result(&self, kind: RunKind, findings: &Findings, folder: &Path, history: &History) {
+    fn print_result(&self, kind: RunKind, findings: &Findings, dir: &Path, history: &History) {
         let verdict = match (findings.violations.is_empty(), findings.skipped_scenarios.first()) {
             (true, None) => format!("ok {}", kind.name()),
             (true, Some((name, reason))) => format!("SKIPPED {name} ({reason})"),
             (false, _) => format!("FAILED {}", kind.name()),
         };
-        say(format!(
-            "{verdict} in {:.0} s: {} calls, {} acknowledged, {} watch steps, {} log records, {} faults",
-            findings.spent.as_secs_f64(),
+        print_line(format!(
+            "{verdict} in {:.0} s: {} calls, {} acknowledged, {} watch steps, {} log entries, {} faults",
+            findings.elapsed.as_secs_f64(),
             findings.calls,
             findings.acknowledged,
             findings.steps,
@@ -328,25 +331,25 @@ impl Campaign<'_> {
             findings.fault_count(),
         ));
         for finding in &findings.violations {
-            say(format!("VIOLATION {}: {}", finding.checker, finding.description));
+            print_line(format!("VIOLATION {}: {}", finding.checker, finding.description));
         }
         if !findings.violations.is_empty() || self.arguments.keep {
-            say(format!(
+            print_line(format!(
                 "evidence: {} ({HISTORY_FILE}, {REPORT}, logs, disks)",
-                folder.display()
+                dir.display()
             ));
-            say(format!("run it again: {}", history.run.replay));
+            print_line(format!("to reproduce: {}", history.run.replay));
         }
     }
 }
 
-/// The duration of traffic before the first fault.
+/// The fault-free period before the first fault.
 const WARM_UP: Duration = Duration::from_secs(2);
 
-/// Checks the history, and adds the results to what was found during the run.
-fn judge(kind: RunKind, history: &History, busy: bool, folder: &Path, findings: &mut Findings) -> io::Result<()> {
+/// Checks the history and adds the results to `findings`.
+fn check_history(kind: RunKind, history: &History, busy: bool, dir: &Path, findings: &mut Findings) -> io::Result<()> {
     let injections = kind.check_injections(history, findings);
-    let mut demands = kind.demands();
+    let mut required_coverage = kind.required_coverage();
     match &injections {
         InjectionCheck::All => {}
         InjectionCheck::Unsupported(reason) => {
@@ -354,14 +357,14 @@ fn judge(kind: RunKind, history: &History, busy: bool, folder: &Path, findings: 
                 .skipped_scenarios
                 .push((kind.name().to_owned(), reason.clone()));
             // The history can't contain the effects of faults that weren't injected.
-            demands = RequiredCoverage {
-                done: demands.done,
+            required_coverage = RequiredCoverage {
+                done: required_coverage.done,
                 ..RequiredCoverage::default()
             };
         }
-        // A scenario that failed halfway is already a violation.
+        // The run has already failed, possibly before it could inject every fault.
         InjectionCheck::TooFew(_) if !findings.violations.is_empty() => {}
-        InjectionCheck::TooFew(which) => findings.violation(HARNESS, format!("{}: {which}", kind.name())),
+        InjectionCheck::TooFew(details) => findings.violation(HARNESS, format!("{}: {details}", kind.name())),
     }
     let gaps = Gaps::of(history);
     if busy {
@@ -371,23 +374,23 @@ fn judge(kind: RunKind, history: &History, busy: bool, folder: &Path, findings: 
             findings.violation("gap", description.clone());
         }
         findings.gaps = gaps;
-        if findings.healing > HEALED_WITHIN {
+        if findings.recovery_time > RECOVERY_TIME_MAX {
             let description = format!(
-                "it took {:.1} s after the last fault until every node answered; the limit is {} s",
-                findings.healing.as_secs_f64(),
-                HEALED_WITHIN.as_secs()
+                "recovery after the last fault took {:.1} s; the limit is {} s",
+                findings.recovery_time.as_secs_f64(),
+                RECOVERY_TIME_MAX.as_secs()
             );
             findings.violation("whole-again-after-healing", description);
         }
     }
     if history.logs.is_empty() {
         if findings.violations.is_empty() {
-            findings.violation(HARNESS, "no node's log could be read, so nothing could be checked");
+            findings.violation(HARNESS, "cannot check the history: no node's log was readable");
         }
         return Ok(());
     }
     let mut options = CheckOptions {
-        coverage: demands,
+        coverage: required_coverage,
         // Writing a commit marker may have to wait for a sync.
         marker_max: Duration::from_millis(250),
         ..CheckOptions::default()
@@ -395,20 +398,20 @@ fn judge(kind: RunKind, history: &History, busy: bool, folder: &Path, findings: 
     if busy {
         options = options.on_a_busy_machine();
     }
-    if !kind.is_timely() {
+    if !kind.requires_availability() {
         options.success_min = None;
     }
-    run_checkers(history, &options, folder, findings)
+    run_checkers(history, &options, dir, findings)
 }
 
-/// Runs all checkers on the history, and writes their report to the run's folder.
-fn run_checkers(history: &History, options: &CheckOptions, folder: &Path, findings: &mut Findings) -> io::Result<()> {
-    options.save(&folder.join(HISTORY_FILE))?;
+/// Runs all checkers on the history, and writes their report to the run's directory.
+fn run_checkers(history: &History, options: &CheckOptions, dir: &Path, findings: &mut Findings) -> io::Result<()> {
+    options.save(&dir.join(HISTORY_FILE))?;
     let report = check::check(history, options);
-    fs::write(folder.join(REPORT), report.to_string())?;
-    say(format!("  {}", report.coverage));
+    fs::write(dir.join(REPORT), report.to_string())?;
+    print_line(format!("  {}", report.coverage));
     for note in &report.notes {
-        say(format!("  note: {note}"));
+        print_line(format!("  note: {note}"));
     }
     for violation in report.violations {
         findings.violation(violation.checker, violation.description);
@@ -416,7 +419,7 @@ fn run_checkers(history: &History, options: &CheckOptions, folder: &Path, findin
     Ok(())
 }
 
-/// Returns the random number generator that chooses the faults of a round. The faults themselves use another one.
-pub(super) fn chance(seed: u64) -> StdRng {
+/// Returns the RNG for a round's fault schedule. It is separate from the RNG that the faults themselves use.
+pub(super) fn schedule_rng(seed: u64) -> StdRng {
     StdRng::seed_from_u64(seed ^ 0x5eed_0f0f_5eed)
 }

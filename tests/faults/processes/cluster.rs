@@ -35,18 +35,19 @@ const PEER_PORT: u16 = 7500;
 const FIRST_PROXY_PORT: u16 = 8000;
 /// The node that may be unreachable while the cluster forms.
 pub(crate) const LATE_MEMBER: usize = 1;
-/// The delay before the next node learns of the new cluster, so that there is time to disconnect the late member.
+/// The delay on the link to the node that joins after the late member. It leaves time to disconnect the late member
+/// before bootstrap completes.
 const BOOTSTRAP_DELAY: Duration = Duration::from_millis(400);
-const FORMED_WITHIN: Duration = Duration::from_secs(60);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of a status request.
-const STATUS_MAX: Duration = Duration::from_millis(500);
-const READ_MAX: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The distance between the newest applied index and the one at which the state hashes are compared. No node must have
-/// passed that index when the requests arrive.
-const HASH_AHEAD: i64 = 6;
-const HASH_MAX: Duration = Duration::from_secs(5);
-const HASH_TRIES: u32 = 12;
+/// State hashes are compared this many entries past the highest applied index, so that no node has passed the index by
+/// the time the requests arrive.
+const HASH_INDEX_MARGIN: i64 = 6;
+const HASH_TIMEOUT: Duration = Duration::from_secs(5);
+const HASH_ATTEMPTS: u32 = 12;
 
 /// The configuration of a cluster.
 #[derive(Clone, Debug)]
@@ -57,9 +58,9 @@ pub(crate) struct Plan {
     pub(crate) disks: Disks,
     pub(crate) flags: Vec<String>,
     pub(crate) fake_clock: Option<PathBuf>,
-    /// Whether the nodes log into pipes.
+    /// True if the nodes write their log output to pipes.
     pub(crate) piped: bool,
-    /// Whether [`LATE_MEMBER`] is unreachable while the cluster forms.
+    /// True if [`LATE_MEMBER`] is unreachable while the cluster forms.
     pub(crate) late_member: bool,
 }
 
@@ -75,7 +76,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Creates the disks and proxies without starting a node.
-    pub(crate) async fn create(plan: &Plan, folder: &Path) -> io::Result<Self> {
+    pub(crate) async fn create(plan: &Plan, dir: &Path) -> io::Result<Self> {
         let subnet = Subnet::free(plan.nodes)?;
         let addresses = (0..plan.nodes).map(|node| Addresses {
             client: subnet.client(node),
@@ -94,7 +95,7 @@ impl Cluster {
             channels: Vec::new(),
             clients: plan.clients,
         };
-        for (node, process) in Node::cluster(folder, addresses).into_iter().enumerate() {
+        for (node, process) in Node::cluster(dir, addresses).into_iter().enumerate() {
             let Addresses {
                 client,
                 peer,
@@ -108,12 +109,12 @@ impl Cluster {
                     .add(Some(End::Client(number)), node, listen, client)
                     .await?;
             }
-            let disk = plan.disks.make(folder, &process.name, node)?;
+            let disk = plan.disks.make(dir, &process.name, node)?;
             cluster.servers.push(Server::new(process, disk));
             let endpoint = Endpoint::from_shared(format!("http://{client}")).map_err(io::Error::other)?;
             cluster
                 .channels
-                .push(endpoint.connect_timeout(STATUS_MAX).connect_lazy());
+                .push(endpoint.connect_timeout(STATUS_TIMEOUT).connect_lazy());
         }
         Ok(cluster)
     }
@@ -149,14 +150,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Disconnects [`LATE_MEMBER`] after it has stored its identity, and before the cluster's log begins. Must be
-    /// called right after the first start of all nodes.
+    /// Disconnects [`LATE_MEMBER`] after it has stored its identity but before it receives any log entries. Call this
+    /// right after starting the nodes for the first time.
     pub(crate) async fn cut_off_late_member(&self) -> io::Result<()> {
         let links = self.network.links();
         let others = self.all().into_iter().filter(|node| *node != LATE_MEMBER);
         let pairs = others.map(|other| (End::Node(other), End::Node(LATE_MEMBER)));
         let pairs: Vec<(End, End)> = pairs.collect();
-        // The first node contacts the others in order, one at a time, and then begins the log.
+        // The first node contacts the others one at a time, in order, and then initializes the log.
         let next = LATE_MEMBER + 1;
         let delayed_link = (End::Node(0), End::Node(next));
         links.change(delayed_link, |flow| flow.delay = BOOTSTRAP_DELAY);
@@ -164,7 +165,8 @@ impl Cluster {
         for (other, member) in &pairs {
             links.change((*other, *member), |flow| flow.pass = Pass::Held);
         }
-        // The first node contacts the next one once it has the member's response.
+        // Once the next node has an identity, the late member's response has arrived, so its outgoing links can be
+        // blocked too.
         self.wait_identity(next).await?;
         for (other, member) in &pairs {
             links.change((*member, *other), |flow| flow.pass = Pass::Held);
@@ -175,7 +177,7 @@ impl Cluster {
 
     async fn wait_identity(&self, node: usize) -> io::Result<()> {
         let identity = self.servers[node].disk.data().join("identity");
-        let deadline = Instant::now() + FORMED_WITHIN;
+        let deadline = Instant::now() + FORMATION_TIMEOUT;
         while !identity.exists() {
             if Instant::now() > deadline {
                 let name = &self.servers[node].name;
@@ -197,7 +199,7 @@ impl Cluster {
         }
     }
 
-    /// Sends SIGTERM to a node and returns whether it exited with 0 in time. Kills it otherwise.
+    /// Sends SIGTERM to a node, and kills it on timeout. Returns true if it exited cleanly in time.
     pub(crate) fn stop(&mut self, node: usize) -> bool {
         let clean_exit = self.servers[node].stop();
         self.network.set_pid(node, None);
@@ -207,14 +209,14 @@ impl Cluster {
     /// Returns the status of a node, or `None` if it doesn't respond in time.
     pub(crate) async fn status(&self, node: usize) -> Option<GetNodeStatusResponse> {
         let mut client = ClusterClient::new(self.channels[node].clone());
-        let response = timeout(STATUS_MAX, client.get_node_status(GetNodeStatusRequest {})).await;
+        let response = timeout(STATUS_TIMEOUT, client.get_node_status(GetNodeStatusRequest {})).await;
         response.ok()?.ok().map(tonic::Response::into_inner)
     }
 
-    /// Returns a counter from a node's metrics: 0 if it has none of that name, `None` if it doesn't respond in time.
+    /// Reads a counter from a node's metrics. Returns 0 if the counter doesn't exist, or `None` if the request fails.
     pub(crate) async fn counter(&self, node: usize, name: &str) -> Option<u64> {
         let address = self.servers[node].addresses.client;
-        let page = timeout(STATUS_MAX, async {
+        let page = timeout(STATUS_TIMEOUT, async {
             let mut stream = TcpStream::connect(address).await?;
             let request = format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
             stream.write_all(request.as_bytes()).await?;
@@ -237,21 +239,21 @@ impl Cluster {
         join_all((0..self.servers.len()).map(|node| self.status(node))).await
     }
 
-    /// Returns the node that claims to lead in the highest term.
+    /// Returns the node that reports itself as leader, preferring the highest term.
     pub(crate) async fn leader(&self) -> Option<usize> {
         let statuses = self.statuses().await;
-        let leads = |status: &GetNodeStatusResponse| status.role == "leader";
+        let is_leader = |status: &GetNodeStatusResponse| status.role == "leader";
         let term = |status: &GetNodeStatusResponse| status.header.as_ref().map_or(0, |header| header.term);
         let leaders = statuses.iter().enumerate().filter_map(|(node, status)| {
-            let status = status.as_ref().filter(|status| leads(status))?;
+            let status = status.as_ref().filter(|status| is_leader(status))?;
             Some((term(status), node))
         });
         leaders.max().map(|(_, node)| node)
     }
 
     /// Waits for a leader.
-    pub(crate) async fn wait_leader(&self, within: Duration) -> Option<usize> {
-        let deadline = Instant::now() + within;
+    pub(crate) async fn wait_leader(&self, time_limit: Duration) -> Option<usize> {
+        let deadline = Instant::now() + time_limit;
         loop {
             match self.leader().await {
                 Some(leader) => return Some(leader),
@@ -261,10 +263,10 @@ impl Cluster {
         }
     }
 
-    /// Waits until each of these nodes answers a linearizable read, and returns how long that took.
+    /// Waits until each of `nodes` serves a linearizable read, and returns the elapsed time.
     ///
-    /// If one doesn't, returns its name and its last error.
-    pub(crate) async fn wait_ready(&mut self, nodes: &[usize], within: Duration) -> Result<Duration, String> {
+    /// If a node exits or times out, returns its name and last error.
+    pub(crate) async fn wait_ready(&mut self, nodes: &[usize], time_limit: Duration) -> Result<Duration, String> {
         let started_at = Instant::now();
         for &node in nodes {
             loop {
@@ -273,7 +275,7 @@ impl Cluster {
                     page_size: 1,
                     ..ListNamespacesRequest::default()
                 };
-                let message = match timeout(READ_MAX, client.list_namespaces(request)).await {
+                let message = match timeout(READ_TIMEOUT, client.list_namespaces(request)).await {
                     Ok(Ok(_)) => break,
                     Ok(Err(status)) => status.message().to_owned(),
                     Err(_elapsed) => "no response".to_owned(),
@@ -282,8 +284,11 @@ impl Cluster {
                 if let Some(status) = server.exit_status() {
                     return Err(format!("{} exited ({status}): {}", server.name, server.log_tail()));
                 }
-                if started_at.elapsed() > within {
-                    return Err(format!("{} did not answer within {within:?}: {message}", server.name));
+                if started_at.elapsed() > time_limit {
+                    return Err(format!(
+                        "{} was not ready within {time_limit:?}: {message}",
+                        server.name
+                    ));
                 }
                 sleep(POLL_INTERVAL).await;
             }
@@ -306,37 +311,35 @@ impl Cluster {
         self.servers.len() / 2 + 1
     }
 
-    /// Returns whether some running node is connected, in both directions, to enough running nodes for a majority.
-    /// Without one, the cluster can't commit anything. With one, it should be able to, though a fault may still prevent
-    /// it.
+    /// Returns true if some running node has two-way connectivity to a majority of nodes, all of them running. The
+    /// cluster needs this to commit, although other faults may still block progress.
     pub(crate) fn majority_left(&mut self) -> bool {
         self.majority_of(|_| true)
     }
 
-    /// Returns whether there is such a majority of nodes whose disks accept writes. Without one, the cluster can't
-    /// acknowledge writes, but can serve reads.
+    /// Like [`Self::majority_left`], but excludes nodes with frozen disks. Writes need such a majority; reads don't.
     pub(crate) fn majority_can_write(&mut self) -> bool {
         self.majority_of(|server| !server.disk.is_frozen())
     }
 
-    /// Returns whether some node reaches a majority that consists of nodes accepted by `counts`. It needn't be one of
-    /// them.
-    fn majority_of(&mut self, counts: fn(&Server) -> bool) -> bool {
+    /// Returns true if some running node can reach a quorum of nodes that satisfy `is_eligible`. The node itself
+    /// doesn't have to be eligible.
+    fn majority_of(&mut self, is_eligible: fn(&Server) -> bool) -> bool {
         let quorum = self.quorum();
-        let runs: Vec<bool> = self
+        let running: Vec<bool> = self
             .servers
             .iter_mut()
             .map(|server| server.is_running() && !server.paused)
             .collect();
         let links = self.network.links();
-        let together = |a: usize, b: usize| {
+        let connected = |a: usize, b: usize| {
             let ends = (End::Node(a), End::Node(b));
             a == b || (links.passes(ends.0, ends.1) && links.passes(ends.1, ends.0))
         };
-        let fit = |b: usize| runs[b] && counts(&self.servers[b]);
+        let available = |b: usize| running[b] && is_eligible(&self.servers[b]);
         let all = 0..self.servers.len();
-        let reaches = |a: usize| all.clone().filter(|&b| fit(b) && together(a, b)).count();
-        all.clone().any(|a| runs[a] && reaches(a) >= quorum)
+        let reachable_count = |a: usize| all.clone().filter(|&b| available(b) && connected(a, b)).count();
+        all.clone().any(|a| running[a] && reachable_count(a) >= quorum)
     }
 
     /// Reverts all faults on the network, disks, processes and clocks, and starts the nodes that aren't running.
@@ -361,55 +364,56 @@ impl Cluster {
 
     /// Returns the state hashes of all nodes at one applied index, or the last error if there was no common index.
     ///
-    /// The log must be growing. It is while there are leases, because the leader then keeps proposing stamps.
+    /// The log must be growing. That is the case while any lease exists, because the leader keeps proposing tick
+    /// entries.
     pub(crate) async fn state_hashes(&self) -> Result<Vec<GetStateHashResponse>, String> {
-        let mut last = "no node returned its status".to_owned();
-        for _ in 0..HASH_TRIES {
+        let mut last_error = "no node returned its status".to_owned();
+        for _ in 0..HASH_ATTEMPTS {
             let statuses = self.statuses().await;
             let Some(newest) = statuses.iter().flatten().map(|status| status.applied_index).max() else {
                 sleep(POLL_INTERVAL).await;
                 continue;
             };
-            let at_index = newest + HASH_AHEAD;
+            let at_index = newest + HASH_INDEX_MARGIN;
             let requests = self.channels.iter().map(|channel| {
                 let mut client = ClusterClient::new(channel.clone());
-                async move { timeout(HASH_MAX, client.get_state_hash(GetStateHashRequest { at_index })).await }
+                async move { timeout(HASH_TIMEOUT, client.get_state_hash(GetStateHashRequest { at_index })).await }
             });
             let mut hashes = Vec::new();
             for response in join_all(requests).await {
                 match response {
                     Ok(Ok(response)) => hashes.push(response.into_inner()),
-                    Ok(Err(status)) => last = status.message().to_owned(),
-                    Err(_elapsed) => last = format!("no state hash at index {at_index} within {HASH_MAX:?}"),
+                    Ok(Err(status)) => last_error = status.message().to_owned(),
+                    Err(_elapsed) => last_error = format!("no state hash at index {at_index} within {HASH_TIMEOUT:?}"),
                 }
             }
             if hashes.len() == self.servers.len() {
                 return Ok(hashes);
             }
         }
-        Err(last)
+        Err(last_error)
     }
 }
 
-/// The loopback addresses of a cluster. Each node has one for itself and another for its proxies. Therefore, no
-/// outgoing connection of another process can take a node's port while the node is down.
+/// The loopback addresses of a cluster. Each node gets one address for itself and one for its proxies, so that another
+/// process's outgoing connection can't grab the node's port while the node is down.
 struct Subnet([u8; 2]);
 
 impl Subnet {
     /// Returns an unused part of 127.0.0.0/8.
     fn free(nodes: usize) -> io::Result<Self> {
-        let mut last = None;
+        let mut last_error = None;
         for _ in 0..100 {
             let mut rng = rand::rng();
             let subnet = Self([rng.random_range(65..=250), rng.random_range(1..=250)]);
-            let wanted = (0..nodes).flat_map(|node| [subnet.client(node), subnet.peer_proxy(node)]);
-            let bound: io::Result<Vec<TcpListener>> = wanted.map(TcpListener::bind).collect();
+            let addresses = (0..nodes).flat_map(|node| [subnet.client(node), subnet.peer_proxy(node)]);
+            let bound: io::Result<Vec<TcpListener>> = addresses.map(TcpListener::bind).collect();
             match bound {
                 Ok(_free) => return Ok(subnet),
-                Err(error) => last = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(last.unwrap_or_else(|| io::Error::other("no free loopback addresses")))
+        Err(last_error.unwrap_or_else(|| io::Error::other("no free loopback addresses")))
     }
 
     fn at(&self, host: usize, port: u16) -> SocketAddr {

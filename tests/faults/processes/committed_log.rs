@@ -10,34 +10,34 @@ use roster::{
 
 use crate::history::{Entry, NodeLog, Payload, hex};
 
-/// The name under which a lost log entry is reported.
-pub(crate) const LOG_IS_WHOLE: &str = "log-is-whole";
+/// The checker name used to report a lost log entry.
+pub(crate) const LOST_ENTRY_CHECKER: &str = "log-is-whole";
 /// The maximum size of one read.
-const PIECE_BYTES: usize = 4 << 20;
+const READ_BYTES_MAX: usize = 4 << 20;
 
 /// The committed part of a node's log.
 pub(crate) struct CommittedLog {
     pub(crate) records: Vec<NodeLog>,
-    /// The first index that is covered neither by the log nor by a snapshot.
+    /// The first index not covered by the log or a snapshot.
     pub(crate) until: u64,
 }
 
 impl CommittedLog {
-    /// Returns an error message if the node has lost the entry `through`, which it had applied before it was stopped.
+    /// Returns an error message if the log ends before index `through`, which the node applied before it stopped.
     pub(crate) fn lost_entry(&self, node: &str, through: u64) -> Option<String> {
         (self.until <= through).then(|| {
             let last = self
                 .until
                 .checked_sub(1)
                 .map_or("none".to_owned(), |last| last.to_string());
-            format!("{node} had applied record {through}, but the last record in its log is {last}")
+            format!("{node} had applied entry {through}, but the last entry in its log is {last}")
         })
     }
 }
 
-/// Reads the log records from `from` through `through`, which must be committed. The node must not be running.
+/// Reads the log entries in `from..=through`, which must be committed. The node must not be running.
 ///
-/// Returns an error if the directory can't be opened, or holds anything that a node doesn't write.
+/// Returns an error if the directory can't be opened or contains invalid data.
 pub(crate) fn read_committed_log(node: &str, data: &Path, from: u64, through: u64) -> io::Result<CommittedLog> {
     let directory = DataDir::open(data).map_err(io::Error::other)?;
     let log = LogStore::open(&directory, |_error| {}).map_err(io::Error::other)?;
@@ -48,10 +48,10 @@ pub(crate) fn read_committed_log(node: &str, data: &Path, from: u64, through: u6
     };
     let (mut next, end) = (first.max(from), last.min(through) + 1);
     while next < end {
-        let chunk = log.read(next..end, PIECE_BYTES).map_err(io::Error::other)?;
+        let chunk = log.read(next..end, READ_BYTES_MAX).map_err(io::Error::other)?;
         if chunk.is_empty() {
             return Err(io::Error::other(format!(
-                "{node}: record {next} is missing from the log"
+                "{node}: entry {next} is missing from the log"
             )));
         }
         for record in chunk {
@@ -67,14 +67,14 @@ pub(crate) fn read_committed_log(node: &str, data: &Path, from: u64, through: u6
 
 fn read(node: &str, index: u64, bytes: &[u8]) -> io::Result<NodeLog> {
     let record =
-        LogRecord::decode(bytes).map_err(|error| io::Error::other(format!("{node}, record {index}: {error}")))?;
+        LogRecord::decode(bytes).map_err(|error| io::Error::other(format!("{node}, entry {index}: {error}")))?;
     if record.index != index {
         return Err(io::Error::other(format!(
-            "{node}: record {} is stored at index {index}",
+            "{node}: entry {} is stored at index {index}",
             record.index
         )));
     }
-    let payload = match record.payload.expect("each record has a payload") {
+    let payload = match record.payload.expect("every entry has a payload") {
         LogPayload::Blank(_) => Payload::Blank,
         LogPayload::Membership(_) => Payload::Membership,
         LogPayload::Entry(entry) => {

@@ -1,9 +1,9 @@
-//! Gives each node a disk that can fail: an ext4 file system in an image file. Without root or a loop device, it is
-//! only a folder.
+//! Gives each node a disk that supports fault injection: an ext4 file system in an image file. Falls back to a plain
+//! directory without root or a loop device.
 //!
-//! The file system commits its journal only every 300 s, so unsynced data stays in memory. A copy of the image file,
-//! taken after `kill -9`, therefore contains what would be left after a power failure. Mounting the copy replays the
-//! journal, as after a real one.
+//! The file system commits its journal only every 300 s, so unsynced data stays in memory. A copy of the image taken
+//! after `kill -9` therefore holds just what would survive a power failure. Mounting the copy replays the journal, as a
+//! reboot would.
 
 use std::{
     fs, io,
@@ -14,58 +14,58 @@ use std::{
 
 use super::shell;
 
-/// The disk sizes of three nodes. A node rejects registrations below 96 MiB of free space, so the disks must be much
-/// larger. The files are sparse.
+/// Disk sizes, assigned to nodes round-robin. They must be well above 96 MiB, because a node rejects registrations when
+/// it has less free space than that. The image files are sparse.
 const IMAGE_MIB: [u64; 3] = [512, 448, 384];
 const BALLAST: &str = "ballast";
-const FILL_TRIES: u32 = 20;
-const UNMOUNT_TRIES: u32 = 40;
-const UNMOUNT_EVERY: Duration = Duration::from_millis(50);
+const FILL_ATTEMPTS: u32 = 20;
+const UNMOUNT_RETRIES: u32 = 40;
+const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Whether this machine supports disk images.
+/// The kind of disk this machine can provide.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Disks {
-    /// It does.
+    /// Loop-mounted disk images.
     Images,
-    /// It doesn't, so the nodes store their data in folders. Contains the reason.
-    Folders(String),
+    /// Plain directories, with the reason why images are unavailable.
+    Directories(String),
 }
 
 impl Disks {
-    /// Tries to use a disk image in `folder`.
-    pub(crate) fn find_out(folder: &Path) -> Self {
+    /// Detects disk image support by creating a test image in `dir`.
+    pub(crate) fn detect(dir: &Path) -> Self {
         let needed = ["mkfs.ext4", "mount", "umount", "fsfreeze", "fallocate"];
         if let Some(missing) = needed.iter().find(|program| !shell::is_installed(program)) {
-            return Self::Folders(format!("{missing} is not installed"));
+            return Self::Directories(format!("{missing} is not installed"));
         }
         if !rustix::process::geteuid().is_root() {
-            return Self::Folders("not root".to_owned());
+            return Self::Directories("not root".to_owned());
         }
-        let probed = Disk::image(folder, "probe", IMAGE_MIB[0]).and_then(|mut disk| {
-            let honest = loses_what_was_not_synced(&mut disk);
+        let probed = Disk::image(dir, "probe", IMAGE_MIB[0]).and_then(|mut disk| {
+            let loses_data = loses_unsynced_data(&mut disk);
             disk.close();
-            fs::remove_file(&disk.needs_image()?.file)?;
+            fs::remove_file(&disk.require_image()?.file)?;
             fs::remove_dir(&disk.mountpoint)?;
-            honest
+            loses_data
         });
         match probed {
             Ok(true) => Self::Images,
-            Ok(false) => Self::Folders("a simulated power cut doesn't lose unsynced data".to_owned()),
-            Err(error) => Self::Folders(error.to_string()),
+            Ok(false) => Self::Directories("a simulated power cut doesn't lose unsynced data".to_owned()),
+            Err(error) => Self::Directories(error.to_string()),
         }
     }
 
-    /// Creates an empty disk for a node. The disks of three nodes have different sizes.
-    pub(crate) fn make(&self, folder: &Path, name: &str, node: usize) -> io::Result<Disk> {
+    /// Creates an empty disk for a node. The size varies by node.
+    pub(crate) fn make(&self, dir: &Path, name: &str, node: usize) -> io::Result<Disk> {
         match self {
-            Self::Images => Disk::image(folder, name, IMAGE_MIB[node % IMAGE_MIB.len()]),
-            Self::Folders(_) => Disk::folder(folder, name),
+            Self::Images => Disk::image(dir, name, IMAGE_MIB[node % IMAGE_MIB.len()]),
+            Self::Directories(_) => Disk::dir(dir, name),
         }
     }
 }
 
-/// Returns whether a simulated power failure loses unsynced data. If it didn't, the tests would prove nothing.
-fn loses_what_was_not_synced(disk: &mut Disk) -> io::Result<bool> {
+/// Returns true if a simulated power cut loses unsynced data. Power cut tests are meaningless unless it does.
+fn loses_unsynced_data(disk: &mut Disk) -> io::Result<bool> {
     let (synced, unsynced) = (disk.mountpoint.join("synced"), disk.mountpoint.join("unsynced"));
     let file = fs::File::create(&synced)?;
     file.sync_all()?;
@@ -91,8 +91,8 @@ struct Image {
 }
 
 impl Disk {
-    fn folder(folder: &Path, name: &str) -> io::Result<Self> {
-        let mountpoint = folder.join(format!("{name}-disk"));
+    fn dir(dir: &Path, name: &str) -> io::Result<Self> {
+        let mountpoint = dir.join(format!("{name}-disk"));
         fs::create_dir_all(&mountpoint)?;
         Ok(Self {
             mountpoint,
@@ -100,13 +100,13 @@ impl Disk {
         })
     }
 
-    fn image(folder: &Path, name: &str, mib: u64) -> io::Result<Self> {
-        let file = folder.join(format!("{name}.img"));
+    fn image(dir: &Path, name: &str, mib: u64) -> io::Result<Self> {
+        let file = dir.join(format!("{name}.img"));
         fs::File::create(&file)?.set_len(mib << 20)?;
-        let quick = "lazy_itable_init=0,lazy_journal_init=0,nodiscard";
-        // Reserve no blocks for root, because the nodes run as root, and a full disk must be full for them.
-        shell::run("mkfs.ext4", &["-q", "-m", "0", "-E", quick, text(&file)?])?;
-        let mut disk = Self::folder(folder, name)?;
+        let options = "lazy_itable_init=0,lazy_journal_init=0,nodiscard";
+        // Don't reserve blocks for root. The nodes run as root and could otherwise keep writing to a full disk.
+        shell::run("mkfs.ext4", &["-q", "-m", "0", "-E", options, path_str(&file)?])?;
+        let mut disk = Self::dir(dir, name)?;
         disk.image = Some(Image {
             file,
             mounted: false,
@@ -122,12 +122,12 @@ impl Disk {
         self.mountpoint.join("data")
     }
 
-    /// Returns whether the disk is an image, not just a folder.
+    /// Returns true if the disk is an image rather than a plain directory.
     pub(crate) fn is_image(&self) -> bool {
         self.image.is_some()
     }
 
-    /// Returns whether writes are blocked.
+    /// Returns true if writes are blocked.
     pub(crate) fn is_frozen(&self) -> bool {
         self.image.as_ref().is_some_and(|image| image.frozen)
     }
@@ -135,8 +135,8 @@ impl Disk {
     /// Blocks all writes until [`Disk::thaw`]. Needs a disk image.
     pub(crate) fn freeze(&mut self) -> io::Result<()> {
         let mountpoint = self.mountpoint.clone();
-        let image = self.needs_image()?;
-        shell::run("fsfreeze", &["-f", text(&mountpoint)?])?;
+        let image = self.require_image()?;
+        shell::run("fsfreeze", &["-f", path_str(&mountpoint)?])?;
         image.frozen = true;
         Ok(())
     }
@@ -147,7 +147,7 @@ impl Disk {
         if let Some(image) = &mut self.image
             && std::mem::take(&mut image.frozen)
         {
-            shell::run("fsfreeze", &["-u", text(&mountpoint)?])?;
+            shell::run("fsfreeze", &["-u", path_str(&mountpoint)?])?;
         }
         Ok(())
     }
@@ -156,16 +156,16 @@ impl Disk {
     ///
     /// The node must have been killed. If several nodes lose power at the same time, all of them must be killed first.
     pub(crate) fn cut_power(&mut self) -> io::Result<()> {
-        let image = self.needs_image()?;
+        let image = self.require_image()?;
         image.cuts += 1;
         let (old, new) = (
             image.file.clone(),
             image.file.with_extension(format!("cut{}", image.cuts)),
         );
-        shell::run("cp", &["--sparse=always", text(&old)?, text(&new)?])?;
+        shell::run("cp", &["--sparse=always", path_str(&old)?, path_str(&new)?])?;
         self.unmount()?;
         fs::remove_file(&old)?;
-        self.needs_image()?.file = new;
+        self.require_image()?.file = new;
         self.mount()
     }
 
@@ -176,7 +176,7 @@ impl Disk {
 
     /// Returns the file that fills the disk. Needs a disk image.
     pub(crate) fn ballast(&mut self) -> io::Result<Ballast> {
-        self.needs_image()?;
+        self.require_image()?;
         Ok(Ballast(self.mountpoint.clone()))
     }
 
@@ -190,18 +190,18 @@ impl Disk {
 
     /// Thaws and unmounts the file system. Ignores errors.
     pub(crate) fn close(&mut self) {
-        // If this fails, `scripts/faults` removes the mount at its next start.
+        // Best effort: `scripts/faults` cleans up leftover mounts on its next run.
         let _thawed = self.thaw();
         let _unmounted = self.unmount();
     }
 
     fn mount(&mut self) -> io::Result<()> {
         let mountpoint = self.mountpoint.clone();
-        let image = self.needs_image()?;
+        let image = self.require_image()?;
         // The loop device is released together with the mount.
         shell::run(
             "mount",
-            &["-o", "loop,commit=300", text(&image.file)?, text(&mountpoint)?],
+            &["-o", "loop,commit=300", path_str(&image.file)?, path_str(&mountpoint)?],
         )?;
         image.mounted = true;
         Ok(())
@@ -212,14 +212,14 @@ impl Disk {
         let Some(image) = self.image.as_mut().filter(|image| image.mounted) else {
             return Ok(());
         };
-        let path = text(&mountpoint)?;
+        let path = path_str(&mountpoint)?;
         // A process that has just been killed may use the file system for a little longer.
         let mut unmounted = shell::run("umount", &[path]);
-        for _ in 0..UNMOUNT_TRIES {
+        for _ in 0..UNMOUNT_RETRIES {
             if unmounted.is_ok() {
                 break;
             }
-            thread::sleep(UNMOUNT_EVERY);
+            thread::sleep(UNMOUNT_RETRY_INTERVAL);
             unmounted = shell::run("umount", &[path]);
         }
         if unmounted.is_err() {
@@ -229,9 +229,9 @@ impl Disk {
         Ok(())
     }
 
-    fn needs_image(&mut self) -> io::Result<&mut Image> {
-        let none = || io::Error::new(io::ErrorKind::Unsupported, "this node has no disk image");
-        self.image.as_mut().ok_or_else(none)
+    fn require_image(&mut self) -> io::Result<&mut Image> {
+        let unsupported = || io::Error::new(io::ErrorKind::Unsupported, "this node has no disk image");
+        self.image.as_mut().ok_or_else(unsupported)
     }
 }
 
@@ -256,15 +256,15 @@ impl Ballast {
     pub(crate) fn fill(&self, leave_bytes: u64) -> io::Result<()> {
         let ballast = self.0.join(BALLAST);
         let mut filled = Ok(());
-        // The node keeps writing, so the space that was free may be taken by now.
-        for _ in 0..FILL_TRIES {
+        // Retry, because the node may consume free space between the measurement and the allocation.
+        for _ in 0..FILL_ATTEMPTS {
             let free = self.free_bytes()?;
             if free <= leave_bytes {
                 return Ok(());
             }
-            let present = fs::metadata(&ballast).map_or(0, |found| found.len());
-            let length = free + present - leave_bytes;
-            filled = shell::run("fallocate", &["-l", &length.to_string(), text(&ballast)?]).map(drop);
+            let current_size = fs::metadata(&ballast).map_or(0, |metadata| metadata.len());
+            let length = free + current_size - leave_bytes;
+            filled = shell::run("fallocate", &["-l", &length.to_string(), path_str(&ballast)?]).map(drop);
             if filled.is_ok() {
                 break;
             }
@@ -273,7 +273,7 @@ impl Ballast {
     }
 }
 
-fn text(path: &Path) -> io::Result<&str> {
+fn path_str(path: &Path) -> io::Result<&str> {
     path.to_str()
         .ok_or_else(|| io::Error::other(format!("{}: the path is not valid UTF-8", path.display())))
 }

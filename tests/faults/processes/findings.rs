@@ -7,7 +7,7 @@ use tokio::{task::JoinSet, time::timeout};
 use super::gaps::Gaps;
 use crate::history::{Answer, History};
 
-/// The name for violations that are problems of the harness itself, or of a run that proves nothing.
+/// The checker name used for harness failures and inconclusive runs.
 pub(crate) const HARNESS: &str = "the-harness-works";
 
 /// A violation.
@@ -22,12 +22,12 @@ pub(crate) struct Finding {
 /// Faults of one kind that were not injected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Skipped {
-    /// The number of all of them.
+    /// The total number of skipped faults.
     pub(crate) count: u64,
-    /// The number of those that this machine can't inject.
+    /// The number skipped because this machine doesn't support them.
     pub(crate) unsupported: u64,
-    /// The reason for the last one.
-    pub(crate) why: String,
+    /// The reason for the most recent skip.
+    pub(crate) reason: String,
 }
 
 /// The results of one run, or the sum of several.
@@ -38,35 +38,35 @@ pub(crate) struct Findings {
     pub(crate) faults: BTreeMap<String, u64>,
     /// The faults that were not injected, by kind.
     pub(crate) skipped: BTreeMap<String, Skipped>,
-    /// The scenarios that this machine can't run completely, with the reasons.
+    /// The scenarios that this machine doesn't fully support, each with the reason.
     pub(crate) skipped_scenarios: Vec<(String, String)>,
     pub(crate) runs: u64,
     pub(crate) calls: u64,
     pub(crate) acknowledged: u64,
     pub(crate) steps: u64,
     pub(crate) gaps: Gaps,
-    /// The gaps of runs during which the machine was busy.
+    /// Gaps measured while the machine was busy. They are reported but not checked.
     pub(crate) busy_gaps: Gaps,
-    /// The longest time after the end of all faults until every node answered.
-    pub(crate) healing: Duration,
+    /// The longest time it took for all nodes to become ready after the last fault.
+    pub(crate) recovery_time: Duration,
     /// The maximum number of other campaigns that ran on this machine at the same time.
     pub(crate) other_campaigns: usize,
-    pub(crate) spent: Duration,
+    pub(crate) elapsed: Duration,
 }
 
 impl Findings {
-    /// Waits until all clients have stopped. A client that panicked is a violation, because the history lacks what it
-    /// would have recorded.
-    pub(crate) async fn wait_for_clients(&mut self, clients: &mut JoinSet<()>, within: Duration) {
-        let all = timeout(within, async {
-            while let Some(ended) = clients.join_next().await {
-                if let Err(error) = ended {
+    /// Waits for all clients to stop. A client panic is reported as a violation, because it leaves the history
+    /// incomplete.
+    pub(crate) async fn wait_for_clients(&mut self, clients: &mut JoinSet<()>, time_limit: Duration) {
+        let all = timeout(time_limit, async {
+            while let Some(result) = clients.join_next().await {
+                if let Err(error) = result {
                     self.violation(HARNESS, format!("a client panicked: {error}"));
                 }
             }
         });
         if all.await.is_err() {
-            let description = format!("a client did not stop within {within:?}");
+            let description = format!("a client did not stop within {time_limit:?}");
             self.violation("clients-end", description);
         }
     }
@@ -79,20 +79,20 @@ impl Findings {
     }
 
     /// Counts faults that this machine can't inject.
-    pub(crate) fn count_unsupported(&mut self, kind: &str, times: u64, why: &str) {
-        let skipped = self.skip(kind, times, why);
+    pub(crate) fn count_unsupported(&mut self, kind: &str, times: u64, reason: &str) {
+        let skipped = self.skip(kind, times, reason);
         skipped.unsupported += times;
     }
 
-    /// Counts a fault that could have been injected on this machine, but wasn't, or had no effect.
-    pub(crate) fn count_missed(&mut self, kind: &str, why: &str) {
-        self.skip(kind, 1, why);
+    /// Counts a supported fault that wasn't injected or had no effect.
+    pub(crate) fn count_missed(&mut self, kind: &str, reason: &str) {
+        self.skip(kind, 1, reason);
     }
 
-    fn skip(&mut self, kind: &str, times: u64, why: &str) -> &mut Skipped {
+    fn skip(&mut self, kind: &str, times: u64, reason: &str) -> &mut Skipped {
         let skipped = self.skipped.entry(kind.to_owned()).or_default();
         skipped.count += times;
-        why.clone_into(&mut skipped.why);
+        reason.clone_into(&mut skipped.reason);
         skipped
     }
 
@@ -117,7 +117,7 @@ impl Findings {
             Skipped {
                 count,
                 unsupported,
-                why,
+                reason,
             },
         ) in other.skipped
         {
@@ -125,7 +125,7 @@ impl Findings {
             *skipped = Skipped {
                 count: skipped.count + count,
                 unsupported: skipped.unsupported + unsupported,
-                why,
+                reason,
             };
         }
         self.skipped_scenarios.extend(other.skipped_scenarios);
@@ -135,9 +135,9 @@ impl Findings {
         self.steps += other.steps;
         self.gaps.add(other.gaps);
         self.busy_gaps.add(other.busy_gaps);
-        self.healing = self.healing.max(other.healing);
+        self.recovery_time = self.recovery_time.max(other.recovery_time);
         self.other_campaigns = self.other_campaigns.max(other.other_campaigns);
-        self.spent += other.spent;
+        self.elapsed += other.elapsed;
     }
 
     /// Returns the number of injected faults.
@@ -153,7 +153,7 @@ impl Findings {
 
 impl fmt::Display for Findings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let minutes = self.spent.as_secs_f64() / 60.0;
+        let minutes = self.elapsed.as_secs_f64() / 60.0;
         writeln!(
             f,
             "{} runs in {minutes:.1} minutes: {} calls ({} acknowledged), {} watch steps, {} faults",
@@ -187,9 +187,9 @@ impl fmt::Display for Findings {
                 self.busy_gaps
             )?;
         }
-        if !self.healing.is_zero() {
-            let within_ms = self.healing.as_millis();
-            writeln!(f, "every node answered within {within_ms} ms after the last fault")?;
+        if !self.recovery_time.is_zero() {
+            let within_ms = self.recovery_time.as_millis();
+            writeln!(f, "all nodes recovered within {within_ms} ms of the last fault")?;
         }
         if self.other_campaigns > 0 {
             writeln!(
@@ -198,11 +198,11 @@ impl fmt::Display for Findings {
                 self.other_campaigns
             )?;
         }
-        for (kind, Skipped { count, why, .. }) in &self.skipped {
-            writeln!(f, "SKIPPED {count} × {kind}: {why}")?;
+        for (kind, Skipped { count, reason, .. }) in &self.skipped {
+            writeln!(f, "SKIPPED {count} × {kind}: {reason}")?;
         }
-        for (name, why) in &self.skipped_scenarios {
-            writeln!(f, "SKIPPED {name}: {why}")?;
+        for (name, reason) in &self.skipped_scenarios {
+            writeln!(f, "SKIPPED {name}: {reason}")?;
         }
         writeln!(
             f,

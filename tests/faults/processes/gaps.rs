@@ -1,5 +1,5 @@
-//! Measures for how long no call was acknowledged after a fault or after its end, and reports the times that are too
-//! long.
+//! Measures availability gaps: periods without an acknowledged call after a fault begins or ends. Reports gaps that
+//! exceed their limit.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -9,20 +9,21 @@ use crate::{
     history::{Answer, Fault, History, RenewOutcome, Renewed, Reply, Request, RunNanos},
 };
 
-/// The time after the start of a fault in which gaps are attributed to it.
+/// Gaps within this window after a fault begins are attributed to that fault.
 const WINDOW: RunNanos = 12_000_000_000;
-/// The limit for a killed node. Roster promises 1.5 s. The limit is twice as long, because nodes, proxies and clients
-/// share a machine that may have only two cores.
-const KILLED_MAX: Duration = Duration::from_secs(3);
-/// The limit for a node that is paused or cut off. Roster promises 2.5 s, because the others must notice the silence
-/// first. The limit is twice as long.
-const SILENT_MAX: Duration = Duration::from_secs(5);
-/// The limit for a leader whose disk is frozen. Roster promises 5 s. The limit is twice as long.
-const FROZEN_MAX: Duration = Duration::from_secs(10);
-/// The limit for a leader whose log nobody reads. It should continue as before, so this only allows for a slow machine.
-const UNREAD_MAX: Duration = Duration::from_secs(2);
+/// The gap limit after a node is killed. It is twice the guaranteed 1.5 s, because nodes, proxies and clients share a
+/// machine that may have only two cores.
+const KILL_GAP_MAX: Duration = Duration::from_secs(3);
+/// The gap limit after a node is paused or partitioned: twice the guaranteed 2.5 s. Failover is slower than after a
+/// kill because the other nodes have to time out first.
+const UNREACHABLE_GAP_MAX: Duration = Duration::from_secs(5);
+/// The gap limit after the leader's disk freezes: twice the guaranteed 5 s.
+const FROZEN_DISK_GAP_MAX: Duration = Duration::from_secs(10);
+/// The gap limit while the leader's output isn't being read. No gap is expected, so this is just slack for slow
+/// machines.
+const UNREAD_LOG_GAP_MAX: Duration = Duration::from_secs(2);
 
-/// The fault, or the end of one, that a gap follows.
+/// The event that caused a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum GapCause {
     LeaderKilled,
@@ -49,13 +50,13 @@ impl GapCause {
         }
     }
 
-    /// Returns the longest acceptable time without an acknowledged write, unless the machine is busy.
-    fn longest(self) -> Duration {
+    /// Returns the longest acceptable gap between acknowledged writes. Not enforced on a busy machine.
+    fn limit(self) -> Duration {
         match self {
-            Self::LeaderKilled | Self::FollowerKilled => KILLED_MAX,
-            Self::LeaderUnread => UNREAD_MAX,
-            Self::LeaderPaused | Self::LeaderCutOff | Self::Partition | Self::Healing => SILENT_MAX,
-            Self::LeaderFrozen => FROZEN_MAX,
+            Self::LeaderKilled | Self::FollowerKilled => KILL_GAP_MAX,
+            Self::LeaderUnread => UNREAD_LOG_GAP_MAX,
+            Self::LeaderPaused | Self::LeaderCutOff | Self::Partition | Self::Healing => UNREACHABLE_GAP_MAX,
+            Self::LeaderFrozen => FROZEN_DISK_GAP_MAX,
         }
     }
 }
@@ -79,13 +80,13 @@ impl Gaps {
         for (index, fault) in history.faults.iter().enumerate() {
             // If faults overlap, the cause of a gap is unclear.
             let harmless = |kind: &str| kind.ends_with(RECOVERY) || kind == "snapshot_installed";
-            let alone =
+            let is_independent =
                 |other: (usize, &Fault)| other.0 == index || harmless(&other.1.kind) || !overlap(fault, other.1);
             let minority = 2 * fault.nodes.len() < history.run.nodes as usize;
-            if !minority || !fault.majority_left || !history.faults.iter().enumerate().all(alone) {
+            if !minority || !fault.majority_left || !history.faults.iter().enumerate().all(is_independent) {
                 continue;
             }
-            let row = match (fault.kind.as_str(), fault.hit_leader) {
+            let cause = match (fault.kind.as_str(), fault.hit_leader) {
                 ("kill", true) => GapCause::LeaderKilled,
                 ("kill", false) => GapCause::FollowerKilled,
                 ("pause", true) => GapCause::LeaderPaused,
@@ -96,30 +97,36 @@ impl Gaps {
                 _ => continue,
             };
             let end = fault.until.unwrap_or(fault.from + WINDOW);
-            gaps.note(row, (&writes, &renewals), fault.from, end.min(fault.from + WINDOW));
+            gaps.measure(cause, (&writes, &renewals), fault.from, end.min(fault.from + WINDOW));
             if fault.kind == "partition" {
-                gaps.note(GapCause::Healing, (&writes, &renewals), end, end + WINDOW / 4);
+                gaps.measure(GapCause::Healing, (&writes, &renewals), end, end + WINDOW / 4);
             }
         }
         gaps
     }
 
-    fn note(&mut self, row: GapCause, (writes, renewals): (&[RunNanos], &[RunNanos]), from: RunNanos, until: RunNanos) {
-        let (of_writes, of_renewals) = self.rows.entry(row).or_default();
-        of_renewals.extend(longest(renewals, from, until).map(|(_, duration)| duration));
+    fn measure(
+        &mut self,
+        cause: GapCause,
+        (writes, renewals): (&[RunNanos], &[RunNanos]),
+        from: RunNanos,
+        until: RunNanos,
+    ) {
+        let (write_gaps, renewal_gaps) = self.rows.entry(cause).or_default();
+        renewal_gaps.extend(longest(renewals, from, until).map(|(_, duration)| duration));
         let Some((since, duration)) = longest(writes, from, until) else {
             return;
         };
-        of_writes.push(duration);
-        if duration > row.longest() {
+        write_gaps.push(duration);
+        if duration > cause.limit() {
             self.too_long.push(format!(
                 "no write was acknowledged for {} ms, starting at {} (fault: {}, from {} to {}); the limit is {} ms",
                 duration.as_millis(),
                 time(since),
-                row.name(),
+                cause.name(),
                 time(from),
                 time(until),
-                row.longest().as_millis(),
+                cause.limit().as_millis(),
             ));
         }
     }
@@ -134,10 +141,10 @@ impl Gaps {
     }
 
     pub(crate) fn add(&mut self, other: Self) {
-        for (row, (writes, renewals)) in other.rows {
-            let mine = self.rows.entry(row).or_default();
-            mine.0.extend(writes);
-            mine.1.extend(renewals);
+        for (cause, (writes, renewals)) in other.rows {
+            let totals = self.rows.entry(cause).or_default();
+            totals.0.extend(writes);
+            totals.1.extend(renewals);
         }
         self.too_long.extend(other.too_long);
     }
@@ -150,35 +157,35 @@ impl fmt::Display for Gaps {
             "longest time without an acknowledged call after each fault, in ms (median / worst):"
         )?;
         writeln!(f, "  {:<24} {:>6} {:>17} {:>17}", "fault", "count", "write", "renewal")?;
-        for (row, (writes, renewals)) in &self.rows {
-            let (name, times) = (row.name(), writes.len().max(renewals.len()));
+        for (cause, (writes, renewals)) in &self.rows {
+            let (name, times) = (cause.name(), writes.len().max(renewals.len()));
             writeln!(
                 f,
                 "  {name:<24} {times:>6} {:>17} {:>17}",
-                spread(writes),
-                spread(renewals)
+                median_and_max(writes),
+                median_and_max(renewals)
             )?;
         }
         Ok(())
     }
 }
 
-fn spread(spans: &[Duration]) -> String {
-    let mut spans = spans.to_vec();
-    spans.sort_unstable();
-    match (spans.get(spans.len() / 2), spans.last()) {
+fn median_and_max(durations: &[Duration]) -> String {
+    let mut durations = durations.to_vec();
+    durations.sort_unstable();
+    match (durations.get(durations.len() / 2), durations.last()) {
         (Some(median), Some(worst)) => format!("{} / {}", median.as_millis(), worst.as_millis()),
         _ => "-".to_owned(),
     }
 }
 
-/// Returns the times at which calls of one kind were acknowledged, and the end of the last call. If the cluster stops
-/// acknowledging calls, the gap therefore lasts until the end of the run.
-fn acknowledged(history: &History, wanted: fn(&Request) -> bool, worked: fn(&Answer) -> bool) -> Vec<RunNanos> {
-    let calls = history.calls.iter().filter(|call| wanted(&call.request));
+/// Returns the sorted acknowledgement times of the matching calls. Also includes the end of the last call, even if it
+/// failed, so that an outage that lasts until the end of the run shows up as a gap.
+fn acknowledged(history: &History, filter: fn(&Request) -> bool, succeeded: fn(&Answer) -> bool) -> Vec<RunNanos> {
+    let calls = history.calls.iter().filter(|call| filter(&call.request));
     let mut times: Vec<RunNanos> = calls
         .clone()
-        .filter(|call| worked(&call.answer))
+        .filter(|call| succeeded(&call.answer))
         .map(|call| call.ended)
         .collect();
     times.extend(calls.map(|call| call.ended).max());
@@ -186,15 +193,15 @@ fn acknowledged(history: &History, wanted: fn(&Request) -> bool, worked: fn(&Ans
     times
 }
 
-/// Returns the longest gap between two consecutive times that overlaps the window, and when it began.
-fn longest(moments: &[RunNanos], from: RunNanos, until: RunNanos) -> Option<(RunNanos, Duration)> {
-    let touching = moments.windows(2).filter(|pair| pair[1] >= from && pair[0] <= until);
-    let longest = touching.max_by_key(|pair| pair[1] - pair[0])?;
+/// Returns the start and length of the longest gap in `times` that overlaps `from..=until`.
+fn longest(times: &[RunNanos], from: RunNanos, until: RunNanos) -> Option<(RunNanos, Duration)> {
+    let overlapping = times.windows(2).filter(|pair| pair[1] >= from && pair[0] <= until);
+    let longest = overlapping.max_by_key(|pair| pair[1] - pair[0])?;
     Some((longest[0], Duration::from_nanos(longest[1] - longest[0])))
 }
 
 fn overlap(a: &Fault, b: &Fault) -> bool {
-    // A fault still has effects for a while after its end.
+    // A fault's effects linger for a while after it ends.
     let end = |fault: &Fault| fault.until.unwrap_or(RunNanos::MAX).saturating_add(WINDOW / 8);
     a.from < end(b) && b.from < end(a)
 }
@@ -219,7 +226,7 @@ fn is_renewal(request: &Request) -> bool {
     matches!(request, Request::Renew { .. })
 }
 
-/// Returns whether at least one lease was renewed. A renewal that couldn't be confirmed has a response, too.
+/// Returns true if at least one lease was renewed. A successful response may contain only unconfirmed renewals.
 pub(crate) fn has_renewed(answer: &Answer) -> bool {
     let Answer::Done {
         reply: Reply::Renewed(renewed),
@@ -228,8 +235,8 @@ pub(crate) fn has_renewed(answer: &Answer) -> bool {
     else {
         return false;
     };
-    let kept = |one: &Renewed| one.outcome == RenewOutcome::Renewed;
-    renewed.iter().any(kept)
+    let is_renewed = |renewal: &Renewed| renewal.outcome == RenewOutcome::Renewed;
+    renewed.iter().any(is_renewed)
 }
 
 #[cfg(test)]
@@ -243,17 +250,17 @@ mod tests {
 
     #[test]
     fn longest_gap_may_begin_before_the_window() {
-        let moments = [0, 10, 20, 70, 80, 300];
+        let times = [0, 10, 20, 70, 80, 300];
         let gap = |since, duration| Some((since, Duration::from_nanos(duration)));
-        assert_eq!(longest(&moments, 15, 75), gap(20, 50));
-        assert_eq!(longest(&moments, 0, 9), gap(0, 10));
-        assert_eq!(longest(&moments, 75, 90), gap(80, 220));
-        assert_eq!(longest(&moments[..1], 0, 90), None);
+        assert_eq!(longest(&times, 15, 75), gap(20, 50));
+        assert_eq!(longest(&times, 0, 9), gap(0, 10));
+        assert_eq!(longest(&times, 75, 90), gap(80, 220));
+        assert_eq!(longest(&times[..1], 0, 90), None);
     }
 
-    /// Returns a history with a fault that hits the leader from 10 s to 25 s. Writes are sent every 100 ms. From the
-    /// start of the fault on, none is acknowledged for `silent_ms`, or ever again unless `back` is true.
-    fn faulty(kind: &str, silent_ms: RunNanos, back: bool) -> History {
+    /// Builds a history with a write every 100 ms and a leader fault from 10 s to 25 s. Writes fail for the first
+    /// `outage_ms` of the fault, or for the rest of the run if `recovers` is false.
+    fn history_with_outage(kind: &str, outage_ms: RunNanos, recovers: bool) -> History {
         let mut history = History::new(Run {
             harness: "test".to_owned(),
             seed: 1,
@@ -271,7 +278,7 @@ mod tests {
             details: String::new(),
         });
         for ms in (0..40_000).step_by(100) {
-            let works = ms <= 10_000 || (back && ms >= 10_000 + silent_ms);
+            let works = ms <= 10_000 || (recovers && ms >= 10_000 + outage_ms);
             let answer = if works {
                 json!({"done": {"revision": 1, "reply": {"lease": {"lease": 7, "ttl_ms": 1}}}})
             } else {
@@ -287,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_above_limit_of_its_fault_is_reported() {
+    fn gap_above_limit_is_reported() {
         for (kind, bound_ms) in [
             ("kill", 3_000),
             ("pause", 5_000),
@@ -296,27 +303,33 @@ mod tests {
             ("unread_log", 2_000),
         ] {
             assert!(
-                Gaps::of(&faulty(kind, bound_ms, true)).too_long().is_empty(),
+                Gaps::of(&history_with_outage(kind, bound_ms, true))
+                    .too_long()
+                    .is_empty(),
                 "{kind}, {bound_ms} ms"
             );
-            let gaps = Gaps::of(&faulty(kind, bound_ms + 100, true));
+            let gaps = Gaps::of(&history_with_outage(kind, bound_ms + 100, true));
             assert_eq!(gaps.too_long().len(), 1, "{kind}, {gaps:?}");
         }
         // There is no limit for other faults.
-        assert!(Gaps::of(&faulty("slow_sync", 30_000, true)).too_long().is_empty());
+        assert!(
+            Gaps::of(&history_with_outage("slow_sync", 30_000, true))
+                .too_long()
+                .is_empty()
+        );
     }
 
     #[test]
     fn gap_without_recovery_is_reported() {
         for kind in ["kill", "pause", "disk_frozen"] {
-            let gaps = Gaps::of(&faulty(kind, 0, false));
+            let gaps = Gaps::of(&history_with_outage(kind, 0, false));
             assert_eq!(gaps.too_long().len(), 1, "{kind}: {gaps:?}");
         }
     }
 
     #[test]
     fn overlapping_faults_are_ignored() {
-        let mut history = faulty("kill", 9_000, true);
+        let mut history = history_with_outage("kill", 9_000, true);
         let other = Fault {
             kind: "delay".to_owned(),
             ..history.faults[0].clone()

@@ -1,4 +1,4 @@
-//! Checks whether a scenario injected all of its faults. Without them, a run without violations proves nothing.
+//! Verifies that a scenario injected all of its faults, so that it can't pass vacuously.
 
 use std::collections::BTreeMap;
 
@@ -15,39 +15,37 @@ pub(crate) enum InjectionCheck {
     All,
     /// Some faults were not injected because this machine can't inject them. Contains the reasons.
     Unsupported(String),
-    /// Some faults were not injected, although this machine could. Contains their kind.
+    /// Some supported faults were not injected. Contains a description.
     TooFew(String),
 }
 
 /// Compares the faults in the history with those that the scenario must inject.
-pub(crate) fn check_injections(wanted: &FaultCounts, history: &History, findings: &Findings) -> InjectionCheck {
-    let mut lacks = Vec::new();
-    for (&kind, &times) in wanted {
+pub(crate) fn check_injections(expected: &FaultCounts, history: &History, findings: &Findings) -> InjectionCheck {
+    let mut skips = Vec::new();
+    for (&kind, &times) in expected {
         let recorded = history.faults.iter().filter(|fault| fault.kind == kind).count() as u64;
         if recorded >= times {
             continue;
         }
         let skipped = findings.skipped.get(kind).cloned().unwrap_or_default();
         let Skipped {
-            unsupported: lacking,
-            why,
-            ..
+            unsupported, reason, ..
         } = skipped;
-        let told = format!("{recorded} of {times} {kind} faults");
-        if recorded + lacking < times {
-            let why = if why.is_empty() {
+        let summary = format!("{recorded} of {times} {kind} faults");
+        if recorded + unsupported < times {
+            let reason = if reason.is_empty() {
                 String::new()
             } else {
-                format!(": {why}")
+                format!(": {reason}")
             };
-            return InjectionCheck::TooFew(format!("{told} were injected{why}"));
+            return InjectionCheck::TooFew(format!("{summary} were injected{reason}"));
         }
-        lacks.push(format!("{told} were injected: {why}"));
+        skips.push(format!("{summary} were injected: {reason}"));
     }
-    if lacks.is_empty() {
+    if skips.is_empty() {
         InjectionCheck::All
     } else {
-        InjectionCheck::Unsupported(lacks.join("; "))
+        InjectionCheck::Unsupported(skips.join("; "))
     }
 }
 
@@ -79,31 +77,31 @@ mod tests {
 
     #[test]
     fn missing_faults_are_reported() {
-        let wanted = FaultCounts::from([("kill", 2), ("power_cut", 3)]);
+        let expected = FaultCounts::from([("kill", 2), ("power_cut", 3)]);
         let mut findings = Findings::default();
         let all = ["kill", "power_cut", "kill", "power_cut", "power_cut"];
         assert_eq!(
-            check_injections(&wanted, &history(&all), &findings),
+            check_injections(&expected, &history(&all), &findings),
             InjectionCheck::All
         );
-        // The scenario didn't try to inject the rest.
-        let few = check_injections(&wanted, &history(&all[..1]), &findings);
+        // Faults are missing, and none was reported as skipped.
+        let result = check_injections(&expected, &history(&all[..1]), &findings);
         assert_eq!(
-            few,
+            result,
             InjectionCheck::TooFew("1 of 2 kill faults were injected".to_owned())
         );
         // The machine can't cut the power.
         findings.count_unsupported("power_cut", 3, "not root");
-        let lacks = check_injections(&wanted, &history(&["kill", "kill"]), &findings);
+        let skips = check_injections(&expected, &history(&["kill", "kill"]), &findings);
         assert_eq!(
-            lacks,
+            skips,
             InjectionCheck::Unsupported("0 of 3 power_cut faults were injected: not root".to_owned())
         );
-        // That doesn't explain why a `kill` is missing, too.
+        // Unsupported power cuts must not mask a missing `kill`.
         findings.count_missed("kill", "no leader");
-        let few = check_injections(&wanted, &history(&["kill"]), &findings);
+        let result = check_injections(&expected, &history(&["kill"]), &findings);
         assert_eq!(
-            few,
+            result,
             InjectionCheck::TooFew("1 of 2 kill faults were injected: no leader".to_owned())
         );
     }

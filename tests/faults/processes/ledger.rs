@@ -10,13 +10,13 @@ use super::{findings::Findings, shell};
 
 const LEDGER: &str = "docs/faults-ledger.md";
 
-/// The contents of a line, except for the date and the commit.
+/// A ledger line, without the date and commit.
 #[derive(Clone, Debug)]
 pub(crate) struct Line<'a> {
     pub(crate) harness: &'a str,
     /// The seeds and the number of runs.
     pub(crate) seeds: String,
-    pub(crate) spent: Duration,
+    pub(crate) elapsed: Duration,
     pub(crate) calls: u64,
     pub(crate) faults: u64,
     pub(crate) skipped: String,
@@ -34,7 +34,7 @@ impl<'a> Line<'a> {
         Self {
             harness,
             seeds: format!("{seed} ({} runs)", total.runs),
-            spent: total.spent,
+            elapsed: total.elapsed,
             calls: total.calls,
             faults: total.fault_count(),
             skipped,
@@ -55,14 +55,14 @@ impl<'a> Line<'a> {
         let Self {
             harness,
             seeds,
-            spent,
+            elapsed,
             calls,
             faults,
             skipped,
             other_campaigns,
             violations,
         } = self;
-        let minutes = spent.as_secs_f64() / 60.0;
+        let minutes = elapsed.as_secs_f64() / 60.0;
         let other_campaigns = match other_campaigns {
             0 => "none".to_owned(),
             others => others.to_string(),
@@ -74,12 +74,12 @@ impl<'a> Line<'a> {
     }
 }
 
-/// Returns the number of other campaigns, of any harness, that are running on this machine. They slow each other down.
+/// Counts the other fault campaigns running on this machine. Concurrent campaigns slow each other down.
 pub(crate) fn other_campaigns() -> usize {
     // `/proc/PID/comm` is the name of the program without its path, so this finds the tool wherever it was built.
     let comm = |pid: &str| fs::read_to_string(format!("/proc/{pid}/comm")).ok();
-    let Some(own) = comm("self") else { return 0 };
-    let harms = |pid: &str| {
+    let Some(own_name) = comm("self") else { return 0 };
+    let is_campaign = |pid: &str| {
         let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         let command = arguments.split(|byte| *byte == 0).nth(1).unwrap_or_default();
         [b"run".as_slice(), b"compose", b"simulate", b"injected-bugs"].contains(&command)
@@ -92,7 +92,7 @@ pub(crate) fn other_campaigns() -> usize {
         .filter_map(|entry| entry.file_name().into_string().ok());
     names
         .filter(|pid| pid.parse().is_ok_and(|pid: u32| pid != std::process::id()))
-        .filter(|pid| comm(pid).as_ref() == Some(&own) && harms(pid))
+        .filter(|pid| comm(pid).as_ref() == Some(&own_name) && is_campaign(pid))
         .count()
 }
 

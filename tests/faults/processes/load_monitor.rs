@@ -1,7 +1,7 @@
 //! Detects whether the test machine is too busy to check time limits.
 //!
-//! A process that isn't scheduled can't respond. The harness therefore checks time limits only if its own timers fire
-//! on time.
+//! A node that is starved of CPU can't respond in time, so the harness enforces time limits only if its own timers fire
+//! on schedule.
 
 use std::{
     sync::{
@@ -16,55 +16,57 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The duration of each sleep.
 const SLEEP: Duration = Duration::from_millis(10);
-/// The delay after which a sleep counts as late.
-const LATE: Duration = Duration::from_millis(40);
-/// The number of late sleeps per thousand above which the machine counts as busy.
+/// A sleep is late if it overshoots by more than this.
+const LATE_THRESHOLD: Duration = Duration::from_millis(40);
+/// The machine is considered busy if more than this many sleeps per thousand are late.
 const LATE_MAX_PER_MILLE: u64 = 10;
 
-/// Measures how late short sleeps end.
+/// Measures scheduling latency by timing short sleeps.
 pub(crate) struct LoadMonitor {
-    seen: Arc<SleepStats>,
-    _watching: AbortOnDropHandle<()>,
+    stats: Arc<SleepStats>,
+    _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Default)]
 struct SleepStats {
-    naps: AtomicU64,
+    sleeps: AtomicU64,
     late: AtomicU64,
-    latest_ms: AtomicU64,
+    max_delay_ms: AtomicU64,
 }
 
 impl LoadMonitor {
-    /// Starts to measure.
-    pub(crate) fn watch() -> Self {
-        let seen = Arc::<SleepStats>::default();
-        let watched = Arc::clone(&seen);
-        let watching = tokio::spawn(async move {
+    /// Starts monitoring in the background.
+    pub(crate) fn start() -> Self {
+        let stats = Arc::<SleepStats>::default();
+        let task_stats = Arc::clone(&stats);
+        let task = tokio::spawn(async move {
             loop {
-                let began = Instant::now();
+                let started_at = Instant::now();
                 sleep(SLEEP).await;
-                let late = began.elapsed().saturating_sub(SLEEP);
-                watched.naps.fetch_add(1, Ordering::Relaxed);
-                watched.late.fetch_add(u64::from(late > LATE), Ordering::Relaxed);
+                let late = started_at.elapsed().saturating_sub(SLEEP);
+                task_stats.sleeps.fetch_add(1, Ordering::Relaxed);
+                task_stats
+                    .late
+                    .fetch_add(u64::from(late > LATE_THRESHOLD), Ordering::Relaxed);
                 let late_ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
-                watched.latest_ms.fetch_max(late_ms, Ordering::Relaxed);
+                task_stats.max_delay_ms.fetch_max(late_ms, Ordering::Relaxed);
             }
         });
         Self {
-            seen,
-            _watching: AbortOnDropHandle::new(watching),
+            stats,
+            _task: AbortOnDropHandle::new(task),
         }
     }
 
     /// Returns a description of the delays if the machine was too busy to check time limits.
     pub(crate) fn was_busy(&self) -> Option<String> {
         let (sleeps, late) = (
-            self.seen.naps.load(Ordering::Relaxed),
-            self.seen.late.load(Ordering::Relaxed),
+            self.stats.sleeps.load(Ordering::Relaxed),
+            self.stats.late.load(Ordering::Relaxed),
         );
         let busy = late * 1_000 > sleeps * LATE_MAX_PER_MILLE;
-        let latest_ms = self.seen.latest_ms.load(Ordering::Relaxed);
-        busy.then(|| format!("{late} of {sleeps} timers fired more than 40 ms late, the worst {latest_ms} ms"))
+        let max_delay_ms = self.stats.max_delay_ms.load(Ordering::Relaxed);
+        busy.then(|| format!("{late} of {sleeps} timers fired more than 40 ms late, the worst {max_delay_ms} ms"))
     }
 }
 
@@ -74,10 +76,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn idle_machine_is_not_busy() {
-        let machine = LoadMonitor::watch();
+        let load_monitor = LoadMonitor::start();
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(machine.was_busy(), None);
-        machine.seen.late.fetch_add(5, Ordering::Relaxed);
-        assert!(machine.was_busy().is_some());
+        assert_eq!(load_monitor.was_busy(), None);
+        load_monitor.stats.late.fetch_add(5, Ordering::Relaxed);
+        assert!(load_monitor.was_busy().is_some());
     }
 }

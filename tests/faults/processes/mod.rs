@@ -1,26 +1,26 @@
 //! Injects faults into real `roster server` processes, and checks what clients saw.
 //!
-//! Each node stores its data in RocksDB on a disk of its own. All connections between nodes, and from clients to nodes,
+//! Each node stores its data in RocksDB on its own disk. All connections between nodes, and from clients to nodes,
 //! pass through proxies that can delay, block or reset them.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `campaign`, `ledger` | the command and its output; the line that it adds to `docs/faults-ledger.md` |
-//! | `work` | what happens to one cluster: a scenario, or random faults |
-//! | `scenarios`, `stories/` | the scenarios by name; those that are more than a list of faults |
+//! | `run_kind` | what happens to one cluster: a scenario, or random faults |
+//! | `scenarios`, `custom_scenarios/` | the scenario table; scenarios that need custom code |
 //! | `random` | random faults that overlap |
-//! | `stage` | one run, from starting a new cluster to collecting the evidence |
-//! | `harm` | the faults that can be injected and reverted |
+//! | `test_run/` | one run, from starting a new cluster to collecting the evidence |
+//! | `fault_kind/` | the faults that can be injected and reverted |
 //! | `server`, `cluster` | one node; three or five nodes with their disks and proxies |
 //! | `network/` | the proxies |
 //! | `disk` | a file system for each node that can be frozen, filled, or lose unsynced data |
-//! | `machine` | detects whether the test machine is too busy to check time limits |
+//! | `load_monitor` | detects whether the test machine is too busy to check time limits |
 //! | `injections` | checks whether a scenario injected all of its faults |
-//! | `witness` | reads the committed log of a stopped node |
-//! | `gaps`, `findings` | the longest times without an acknowledged call; the summary |
+//! | `committed_log` | reads the committed log of a stopped node |
+//! | `gaps`, `findings` | availability gaps; the summary |
 //!
-//! If the tool ends, even by `kill -9`, its nodes are killed too. `Drop` thaws and unmounts the disks. `scripts/faults`
-//! removes what a `kill -9` of the tool leaves behind.
+//! The nodes die with the harness, even on `kill -9`. Disks are normally thawed and unmounted on drop; after a
+//! `kill -9`, `scripts/faults` cleans them up.
 
 mod campaign;
 mod cluster;
@@ -41,4 +41,4 @@ mod server;
 pub(crate) mod shell;
 mod test_run;
 
-pub(crate) use campaign::{Arguments, run, say};
+pub(crate) use campaign::{Arguments, print_line, run};

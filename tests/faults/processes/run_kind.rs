@@ -1,16 +1,16 @@
-//! Defines what happens to one cluster, and what its history must contain.
+//! The two kinds of runs, scenarios and random faults, and the coverage that each requires.
 
 use std::time::Duration;
 
 use super::{
     findings::Findings,
     injections::{InjectionCheck, check_injections},
-    scenarios::{CALM_END, Scenario},
+    scenarios::{COOLDOWN, Scenario},
 };
 use crate::{check::RequiredCoverage, history::History};
 
-/// The duration of random faults on one cluster. Within this time, the nodes don't purge log entries that the harness
-/// hasn't read yet.
+/// The length of a round of random faults on one cluster. It is short enough that no log entries are purged before the
+/// harness reads them.
 pub(crate) const ROUND: Duration = Duration::from_secs(120);
 
 /// The faults that are injected into one cluster.
@@ -28,35 +28,35 @@ impl RunKind {
         }
     }
 
-    /// Returns whether nodes that no fault hits must answer as usual. That isn't so in the `snapshots` scenario, where
+    /// Returns true if nodes unaffected by faults must stay available. The exception is the `snapshots` scenario, where
     /// the harness pauses nodes to copy their logs.
-    pub(crate) fn is_timely(self) -> bool {
+    pub(crate) fn requires_availability(self) -> bool {
         !matches!(self, Self::Scenario(scenario) if scenario.installs_snapshots)
     }
 
     /// Returns how long traffic continues after the last fault.
-    pub(crate) fn calm_end(self) -> Duration {
+    pub(crate) fn cooldown(self) -> Duration {
         match self {
-            Self::Scenario(scenario) => scenario.calm_end(),
-            Self::Random(_) => CALM_END,
+            Self::Scenario(scenario) => scenario.cooldown(),
+            Self::Random(_) => COOLDOWN,
         }
     }
 
-    /// Returns whether the run injected the faults that it was supposed to.
+    /// Checks that the run injected all expected faults.
     pub(crate) fn check_injections(self, history: &History, findings: &Findings) -> InjectionCheck {
         match self {
             Self::Scenario(scenario) => check_injections(&scenario.injections(), history, findings),
-            // `demands` checks the rest.
+            // One fault is enough here; `required_coverage` sets the other requirements for random runs.
             Self::Random(_) if history.faults.is_empty() => InjectionCheck::TooFew("no fault was injected".to_owned()),
             Self::Random(_) => InjectionCheck::All,
         }
     }
 
-    /// Returns what the history must contain, because the run proves nothing otherwise.
-    pub(crate) fn demands(self) -> RequiredCoverage {
+    /// Returns the events that the history must contain for the run to be valid.
+    pub(crate) fn required_coverage(self) -> RequiredCoverage {
         match self {
-            Self::Scenario(scenario) => scenario.demands(),
-            // The end of the campaign cuts this round short, so little may happen in it.
+            Self::Scenario(scenario) => scenario.required_coverage(),
+            // The last round of a campaign may be too short to require any coverage.
             Self::Random(duration) if duration < ROUND => RequiredCoverage::default(),
             Self::Random(_) => RequiredCoverage {
                 done: 1_000,

@@ -13,7 +13,7 @@ use super::{
     test_run::TestRun,
 };
 
-/// A fault, its duration and the pause before it in ms, and the number of repetitions.
+/// A scenario step: `(fault, duration in ms, preceding pause in ms, repetitions)`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Step(pub(crate) FaultKind, pub(crate) u64, pub(crate) u64, pub(crate) u32);
 
@@ -36,18 +36,18 @@ pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     /// A one-line description for `--list`.
     pub(crate) about: &'static str,
-    /// The number of nodes, if the scenario needs a certain one.
+    /// The cluster size, if the scenario requires a specific one.
     pub(crate) nodes: Option<usize>,
-    /// Whether a member is unreachable while the cluster forms.
+    /// True if a member is unreachable while the cluster forms.
     pub(crate) late_member: bool,
-    /// Whether followers must install snapshots. The harness then pauses nodes to copy their logs before a purge.
+    /// True if followers must install snapshots. The harness then pauses nodes to copy their logs before a purge.
     pub(crate) installs_snapshots: bool,
-    /// Whether the clients keep running during the faults. Otherwise, a watch resumes only by chance.
+    /// True if the clients keep running during the faults. Without clients, the run can't require a resumed watch.
     has_traffic: bool,
-    /// Additional options of the nodes.
+    /// Extra command-line flags for the nodes.
     pub(crate) flags: &'static [&'static str],
     pub(crate) script: Script,
-    /// The faults that a [`CustomScript`] injects, with their number, and its approximate duration in seconds.
+    /// For a [`CustomScript`], the expected count of each fault kind and the approximate duration in seconds.
     declared: (&'static [(&'static str, u64)], u64),
 }
 
@@ -110,7 +110,7 @@ impl Scenario {
         }
     }
 
-    const fn with(self, flags: &'static [&'static str]) -> Self {
+    const fn with_flags(self, flags: &'static [&'static str]) -> Self {
         Self { flags, ..self }
     }
 
@@ -121,49 +121,50 @@ impl Scenario {
         }
     }
 
-    /// Returns whether the scenario needs libfaketime.
+    /// Returns true if the scenario needs libfaketime.
     pub(crate) fn jumps_clocks(&self) -> bool {
         self.fault_steps()
             .iter()
             .any(|step| matches!(step.0, FaultKind::Clock { .. }))
     }
 
-    /// Returns whether the nodes must log into a pipe.
+    /// Returns true if the nodes' output must be piped.
     pub(crate) fn leaves_output_unread(&self) -> bool {
         self.fault_steps()
             .iter()
             .any(|step| matches!(step.0, FaultKind::Unread(_)))
     }
 
-    /// Returns the number of faults of each kind that the scenario must inject. Otherwise, it proves nothing.
+    /// Returns how many faults of each kind the scenario must inject for the run to be valid.
     pub(crate) fn injections(&self) -> FaultCounts {
-        let mut wanted: FaultCounts = self.declared.0.iter().copied().collect();
+        let mut counts: FaultCounts = self.declared.0.iter().copied().collect();
         for Step(fault, _, _, times) in self.fault_steps() {
-            *wanted.entry(fault.kind()).or_default() += u64::from(*times);
+            *counts.entry(fault.kind()).or_default() += u64::from(*times);
         }
-        wanted
+        counts
     }
 
-    /// Returns how long traffic continues after the last fault. After a list of faults, this is long enough to show
-    /// that the cluster has recovered. A [`CustomScript`] has already checked what it is about.
-    pub(crate) fn calm_end(&self) -> Duration {
+    /// Returns how long traffic continues after the last fault. Step lists need enough time to show that the cluster
+    /// has recovered, whereas a [`CustomScript`] does its own checks.
+    pub(crate) fn cooldown(&self) -> Duration {
         match self.script {
-            Script::Steps(_) => CALM_END,
-            Script::CustomScript(_) => SHORT_END,
+            Script::Steps(_) => COOLDOWN,
+            Script::CustomScript(_) => SHORT_COOLDOWN,
         }
     }
 
     /// Returns the approximate duration of the whole run.
     pub(crate) fn expected(&self) -> Duration {
-        let step =
-            |Step(_, hold_ms, rest_ms, times): &Step| (Duration::from_millis(hold_ms + rest_ms) + STEP_COSTS) * *times;
+        let step = |Step(_, hold_ms, pause_ms, times): &Step| {
+            (Duration::from_millis(hold_ms + pause_ms) + STEP_OVERHEAD) * *times
+        };
         let steps: Duration = self.fault_steps().iter().map(step).sum();
-        RUN_COSTS + steps + Duration::from_secs(self.declared.1) + self.calm_end()
+        RUN_OVERHEAD + steps + Duration::from_secs(self.declared.1) + self.cooldown()
     }
 
-    /// Returns what the history must contain besides the injected faults, because the run proves nothing otherwise.
-    pub(crate) fn demands(&self) -> RequiredCoverage {
-        let any = |wanted: fn(FaultKind) -> bool| self.fault_steps().iter().any(|step| wanted(step.0));
+    /// Returns the events, besides the faults, that the history must contain for the run to be valid.
+    pub(crate) fn required_coverage(&self) -> RequiredCoverage {
+        let any = |predicate: fn(FaultKind) -> bool| self.fault_steps().iter().any(|step| predicate(step.0));
         RequiredCoverage {
             done: 200,
             leader_hit: any(|fault| {
@@ -185,11 +186,11 @@ impl Scenario {
                 deposes && fault.needs_leader()
             })),
             majority_lost: any(|fault| {
-                let takes_nodes = matches!(
+                let disables_nodes = matches!(
                     fault,
                     FaultKind::Kill(_) | FaultKind::Pause(_) | FaultKind::PowerCut(_) | FaultKind::Freeze(_)
                 );
-                takes_nodes && matches!(fault.targets(), Targets::Quorum | Targets::All)
+                disables_nodes && matches!(fault.targets(), Targets::Quorum | Targets::All)
             }),
             snapshot_installed: self.installs_snapshots,
             resume: self.has_traffic,
@@ -197,22 +198,22 @@ impl Scenario {
         }
     }
 
-    /// Runs the scenario on a cluster without faults.
+    /// Runs the scenario. The cluster must have no active faults.
     pub(crate) async fn run(&self, test: &mut TestRun) -> io::Result<()> {
         if let Script::CustomScript(script) = self.script {
             return script(test).await;
         }
-        for &Step(fault, hold_ms, rest_ms, times) in self.fault_steps() {
+        for &Step(fault, hold_ms, pause_ms, times) in self.fault_steps() {
             for done in 0..times {
-                test.wait(Duration::from_millis(rest_ms)).await;
+                test.wait(Duration::from_millis(pause_ms)).await;
                 match ActiveFault::inject_when_possible(test, fault).await? {
-                    InjectionResult::ActiveFault(held) => {
+                    InjectionResult::ActiveFault(active) => {
                         test.wait(Duration::from_millis(hold_ms)).await;
-                        held.revert(test).await?;
+                        active.revert(test).await?;
                     }
-                    InjectionResult::NoTarget => test.findings.count_missed(fault.kind(), "there was no suitable node"),
+                    InjectionResult::NoTarget => test.findings.count_missed(fault.kind(), "no suitable target node"),
                     InjectionResult::Unsupported(reason) => {
-                        // Repeating it wouldn't help.
+                        // The remaining repetitions are unsupported too, so skip them.
                         test.findings
                             .count_unsupported(fault.kind(), u64::from(times - done), &reason);
                         break;
@@ -224,34 +225,24 @@ impl Scenario {
     }
 }
 
-/// The time for which traffic continues after the last fault, so that the checkers can judge a cluster that has
-/// recovered.
-pub(crate) const CALM_END: Duration = Duration::from_secs(12);
-/// The same for scenarios that don't need this.
-const SHORT_END: Duration = Duration::from_secs(2);
-/// The approximate duration of a run without its faults: starting the cluster, the last reads, and the checkers.
-const RUN_COSTS: Duration = Duration::from_secs(8);
-/// The approximate time that a fault takes besides its duration: injecting it, and waiting until the nodes answer
-/// again.
-const STEP_COSTS: Duration = Duration::from_millis(700);
+/// Traffic keeps running this long after the last fault, so that the checkers can verify recovery.
+pub(crate) const COOLDOWN: Duration = Duration::from_secs(12);
+/// The cooldown for custom scenarios, which do their own checks.
+const SHORT_COOLDOWN: Duration = Duration::from_secs(2);
+/// The estimated fixed cost of a run: cluster startup, final reads and checkers.
+const RUN_OVERHEAD: Duration = Duration::from_secs(8);
+/// The estimated cost of injecting a fault and waiting for the nodes to recover.
+const STEP_OVERHEAD: Duration = Duration::from_millis(700);
 
-/// Options that make nodes log so much that a pipe is soon full.
+/// Flags that make nodes log enough to fill a pipe quickly.
 pub(crate) const VERBOSE: &[&str] = &["--log", "h2=debug"];
 
 const fn isolate(targets: Targets, pass: Pass, clients: bool) -> FaultKind {
-    FaultKind::Isolate {
-        whom: targets,
-        pass,
-        clients,
-    }
+    FaultKind::Isolate { targets, pass, clients }
 }
 
 const fn one_way(targets: Targets, outward: bool, pass: Pass) -> FaultKind {
-    FaultKind::OneWay {
-        whom: targets,
-        outward,
-        pass,
-    }
+    FaultKind::OneWay { targets, outward, pass }
 }
 
 /// All scenarios.
@@ -261,13 +252,13 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         Step(FaultKind::Kill(Targets::Leader), 3_000, 3_000, 3), Step(FaultKind::Kill(Targets::Leader), 100, 1_500, 3),
     ]),
     Scenario::steps("kill-follower", "kill -9 followers", &[Step(FaultKind::Kill(Targets::Follower), 2_000, 2_000, 4)]),
-    Scenario::steps("kill-quorum", "kill -9 so many nodes that no quorum is left, for longer than a TTL", &[
+    Scenario::steps("kill-quorum", "kill -9 enough nodes to lose quorum, for longer than a TTL", &[
         Step(FaultKind::Kill(Targets::Quorum), 6_000, 3_000, 2), Step(FaultKind::Kill(Targets::Quorum), 1_000, 3_000, 2),
     ]),
     Scenario::steps("kill-all", "kill -9 all nodes at once", &[
         Step(FaultKind::Kill(Targets::All), 300, 3_000, 2), Step(FaultKind::Kill(Targets::All), 5_000, 3_000, 1),
     ]),
-    Scenario::steps("restart-loop", "kill -9 one node after another, each as soon as the last one is back", &[
+    Scenario::steps("restart-loop", "kill -9 random nodes in quick succession", &[
         Step(FaultKind::Kill(Targets::Any(1)), 50, 300, 15),
     ]),
     Scenario::steps("rolling-restart", "stop each node with SIGTERM and restart it", &[
@@ -286,7 +277,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::steps("pause-all-long", "pause all nodes for a minute, like a suspended machine", &[
         Step(FaultKind::Pause(Targets::All), 60_000, 3_000, 1),
     ]),
-    Scenario::steps("pause-quorum", "pause so many nodes that no quorum is left", &[
+    Scenario::steps("pause-quorum", "pause enough nodes to lose quorum", &[
         Step(FaultKind::Pause(Targets::Quorum), 5_000, 3_000, 3),
     ]),
     Scenario::steps("isolate-leader", "isolate the leader from its peers, but not from clients", &[
@@ -343,31 +334,31 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         Step(FaultKind::Delay { delay_ms: 50, jitter_ms: 50 }, 8_000, 2_000, 1),
         Step(FaultKind::Delay { delay_ms: 5, jitter_ms: 100 }, 8_000, 2_000, 1),
     ]),
-    Scenario::steps("late-connections", "hold back single connections between nodes while others work", &[
+    Scenario::steps("late-connections", "stall individual connections between nodes while others work", &[
         Step(FaultKind::DelayConnections { peers: true }, 12_000, 2_000, 2),
     ]),
-    Scenario::steps("late-requests", "hold back single client connections, so that requests arrive late", &[
+    Scenario::steps("late-requests", "stall individual client connections, so that requests arrive late", &[
         Step(FaultKind::DelayConnections { peers: false }, 12_000, 2_000, 2),
     ]),
     Scenario::steps("stragglers", "isolate the leader, and deliver old responses to it late", &[
         Step(FaultKind::Stragglers(Targets::Leader), 2_600, 2_500, 6),
     ]),
-    Scenario::steps("stragglers-five", "the same with five nodes", &[
+    Scenario::steps("stragglers-five", "like stragglers, but with five nodes", &[
         Step(FaultKind::Stragglers(Targets::Leader), 2_600, 2_500, 6),
     ]).with_five_nodes(),
     Scenario::steps("throttle", "limit the bandwidth of one node to 20 kB/s", &[
-        Step(FaultKind::Throttle { whom: Targets::Follower, bytes_per_s: 20_000 }, 8_000, 2_000, 1),
-        Step(FaultKind::Throttle { whom: Targets::Leader, bytes_per_s: 20_000 }, 8_000, 2_000, 1),
+        Step(FaultKind::Throttle { targets: Targets::Follower, bytes_per_s: 20_000 }, 8_000, 2_000, 1),
+        Step(FaultKind::Throttle { targets: Targets::Leader, bytes_per_s: 20_000 }, 8_000, 2_000, 1),
     ]),
     Scenario::steps("resets", "reset all connections between nodes repeatedly", &[
-        Step(FaultKind::Resets { every_ms: 300, peers: true }, 8_000, 2_000, 2),
+        Step(FaultKind::Resets { interval_ms: 300, peers: true }, 8_000, 2_000, 2),
     ]),
     Scenario::steps("client-resets", "reset all client connections repeatedly, so that responses are lost", &[
-        Step(FaultKind::Resets { every_ms: 150, peers: false }, 10_000, 2_000, 2),
+        Step(FaultKind::Resets { interval_ms: 150, peers: false }, 10_000, 2_000, 2),
     ]),
-    Scenario::steps("client-holes", "drop all requests of clients, then all responses", &[
-        Step(FaultKind::DeafClients { outward: true }, 4_000, 3_000, 2),
-        Step(FaultKind::DeafClients { outward: false }, 4_000, 3_000, 2),
+    Scenario::steps("client-holes", "drop all client requests, then all responses", &[
+        Step(FaultKind::ClientBlackhole { outward: true }, 4_000, 3_000, 2),
+        Step(FaultKind::ClientBlackhole { outward: false }, 4_000, 3_000, 2),
     ]),
     Scenario::steps("freeze-leader", "freeze the leader's disk, first briefly, then until the node must exit", &[
         Step(FaultKind::Freeze(Targets::Leader), 4_000, 3_000, 1), Step(FaultKind::Freeze(Targets::Leader), 14_000, 3_000, 1),
@@ -375,12 +366,12 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::steps("freeze-follower", "freeze a follower's disk, first briefly, then until the node must exit", &[
         Step(FaultKind::Freeze(Targets::Follower), 5_000, 2_000, 1), Step(FaultKind::Freeze(Targets::Follower), 13_000, 2_000, 1),
     ]),
-    Scenario::steps("freeze-quorum", "freeze so many disks that no write can be acknowledged", &[
+    Scenario::steps("freeze-quorum", "freeze enough disks to block all writes", &[
         Step(FaultKind::Freeze(Targets::Quorum), 8_000, 3_000, 2),
     ]),
     Scenario::steps("slow-sync", "delay each fsync by 400 ms, on the leader and on a follower", &[
-        Step(FaultKind::SlowSync { whom: Targets::Leader, delay_ms: 400 }, 8_000, 2_000, 1),
-        Step(FaultKind::SlowSync { whom: Targets::Follower, delay_ms: 400 }, 6_000, 2_000, 1),
+        Step(FaultKind::SlowSync { targets: Targets::Leader, delay_ms: 400 }, 8_000, 2_000, 1),
+        Step(FaultKind::SlowSync { targets: Targets::Follower, delay_ms: 400 }, 6_000, 2_000, 1),
     ]),
     Scenario::steps("sync-error", "fail each fsync: the node must exit, and no acknowledged write may be lost", &[
         Step(FaultKind::SyncError(Targets::Follower), 3_000, 2_000, 1), Step(FaultKind::SyncError(Targets::Leader), 3_000, 3_000, 2),
@@ -392,30 +383,31 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         Step(FaultKind::PowerCut(Targets::All), 200, 3_000, 5),
     ]),
     Scenario::steps("full-disk", "fill a follower's disk, the leader's, then all: no node may exit", &[
-        Step(FaultKind::Full { whom: Targets::Follower, leave_mib: 64 }, 3_000, 2_000, 1),
-        Step(FaultKind::Full { whom: Targets::Leader, leave_mib: 64 }, 4_000, 2_000, 1),
-        Step(FaultKind::Full { whom: Targets::Follower, leave_mib: 0 }, 5_000, 2_000, 1),
-        Step(FaultKind::Full { whom: Targets::Leader, leave_mib: 0 }, 5_000, 2_000, 1),
-        Step(FaultKind::Full { whom: Targets::All, leave_mib: 0 }, 5_000, 2_000, 1),
+        Step(FaultKind::Full { targets: Targets::Follower, leave_mib: 64 }, 3_000, 2_000, 1),
+        Step(FaultKind::Full { targets: Targets::Leader, leave_mib: 64 }, 4_000, 2_000, 1),
+        Step(FaultKind::Full { targets: Targets::Follower, leave_mib: 0 }, 5_000, 2_000, 1),
+        Step(FaultKind::Full { targets: Targets::Leader, leave_mib: 0 }, 5_000, 2_000, 1),
+        Step(FaultKind::Full { targets: Targets::All, leave_mib: 0 }, 5_000, 2_000, 1),
     ]),
     Scenario::steps("full-disks", "fill the disks of all followers, then of all nodes; they have different sizes", &[
         Step(FaultKind::FillUp(Targets::Followers), 16_000, 3_000, 1), Step(FaultKind::FillUp(Targets::All), 16_000, 3_000, 1),
-        Step(FaultKind::Full { whom: Targets::Followers, leave_mib: 64 }, 5_000, 3_000, 1),
-        Step(FaultKind::Full { whom: Targets::All, leave_mib: 64 }, 5_000, 3_000, 1),
-        // No early snapshots: after one, nodes with full disks purge the log, and the checkers need all of it.
+        Step(FaultKind::Full { targets: Targets::Followers, leave_mib: 64 }, 5_000, 3_000, 1),
+        Step(FaultKind::Full { targets: Targets::All, leave_mib: 64 }, 5_000, 3_000, 1),
+        // Keep the default snapshot threshold. After a snapshot, a node with a full disk purges its log, and the
+        // checkers need the whole log.
     ]),
-    Scenario::steps("unread-log", "stop reading the pipe into which nodes log: they must work as usual", &[
+    Scenario::steps("unread-log", "stop draining the nodes' log output: they must keep working", &[
         Step(FaultKind::Unread(Targets::Leader), 10_000, 3_000, 2), Step(FaultKind::Unread(Targets::All), 10_000, 3_000, 1),
-    ]).with(VERBOSE),
+    ]).with_flags(VERBOSE),
     Scenario::steps("clock-jumps", "change wall clocks by a day, forwards and backwards", &[
-        Step(FaultKind::Clock { whom: Targets::Leader, hours: 24 }, 3_000, 1_500, 2),
-        Step(FaultKind::Clock { whom: Targets::Leader, hours: -24 }, 3_000, 1_500, 2),
-        Step(FaultKind::Clock { whom: Targets::Any(2), hours: 24 }, 3_000, 1_500, 1),
+        Step(FaultKind::Clock { targets: Targets::Leader, hours: 24 }, 3_000, 1_500, 2),
+        Step(FaultKind::Clock { targets: Targets::Leader, hours: -24 }, 3_000, 1_500, 2),
+        Step(FaultKind::Clock { targets: Targets::Any(2), hours: 24 }, 3_000, 1_500, 1),
     ]),
     Scenario::steps("no-files", "prevent a node from opening more files", &[
         Step(FaultKind::Files(Targets::Leader), 6_000, 2_000, 1), Step(FaultKind::Files(Targets::Follower), 6_000, 2_000, 1),
     ]),
-    Scenario::custom("kill-all-quiet", "kill -9 all nodes while there are no writes: no revision may go back", (&[("kill", custom_scenarios::KILLS)], 20), |test| {
+    Scenario::custom("kill-all-quiet", "kill -9 all nodes while there are no writes: revisions must not regress", (&[("kill", custom_scenarios::KILLS)], 20), |test| {
         Box::pin(custom_scenarios::killed_while_quiet(test))
     }).without_traffic(),
     Scenario::custom("late-member", "form a cluster while a member is unreachable: it must be able to vote later", (&[("late_member", 1), ("kill", 1)], 10), |test| {
@@ -435,14 +427,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     }),
     Scenario::custom("torn-and-flipped", "damage a node's files: it must recover from a torn log, and detect a flipped byte", (&[("damage_torn", 1), ("damage_flipped", 2)], 12), |test| {
         Box::pin(custom_scenarios::torn_and_flipped(test))
-    }).with(&["--snapshot-after-bytes", "50000"]),
+    }).with_flags(&["--snapshot-after-bytes", "50000"]),
     Scenario::custom("expiry-storm", "let 100,000 leases expire together while others are renewed", (&[("expiry_storm", 1)], 37), |test| {
         Box::pin(custom_scenarios::expiry_storm(test))
     }),
     Scenario::custom("snapshots", "make followers need snapshots while leaders change and receivers are killed", (&[("kill", 6)], 60), |test| {
         Box::pin(custom_scenarios::snapshots(test))
-    }).with(&["--snapshot-after-bytes", "20000", "--log-kept-records", "1500"]).with_snapshot_installs(),
-    Scenario::custom("slow-watchers", "open watches that are never read: the nodes' memory must stay limited", (&[("slow_watchers", 1)], 30), |test| {
+    }).with_flags(&["--snapshot-after-bytes", "20000", "--log-kept-records", "1500"]).with_snapshot_installs(),
+    Scenario::custom("slow-watchers", "open watches that are never read: the nodes' memory must stay bounded", (&[("slow_watchers", 1)], 30), |test| {
         Box::pin(custom_scenarios::slow_watchers(test))
     }),
 ];
@@ -464,7 +456,7 @@ mod tests {
             find("freeze-quorum").injections(),
             FaultCounts::from([("disk_frozen_quorum", 2)])
         );
-        assert!(find("freeze-quorum").demands().majority_lost);
-        assert!(find("throttle").demands().leader_hit);
+        assert!(find("freeze-quorum").required_coverage().majority_lost);
+        assert!(find("throttle").required_coverage().leader_hit);
     }
 }

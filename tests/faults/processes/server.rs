@@ -23,21 +23,21 @@ use crate::{
 };
 
 /// The timeout after SIGTERM. Roster promises that a node exits within 10 s.
-const STOP_MAX: Duration = Duration::from_secs(15);
-/// The timeout after SIGKILL. Only a frozen disk delays the exit of a killed process for longer.
-const KILL_MAX: Duration = Duration::from_secs(10);
-const ATTACH_MAX: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// The timeout after SIGKILL. A killed process takes longer to exit only if its disk is frozen.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The options that are the same for all nodes of a cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Launch {
     pub(crate) binary: PathBuf,
-    /// Additional options.
+    /// Extra command-line flags.
     pub(crate) flags: Vec<String>,
     /// The path of libfaketime, if faults change the wall clock.
     pub(crate) fake_clock: Option<PathBuf>,
-    /// Whether the node logs into a pipe, so that the harness can stop reading it.
+    /// True if the node's output goes to a pipe, which the harness can stop draining.
     pub(crate) piped: bool,
 }
 
@@ -52,8 +52,7 @@ impl OutputReader {
         changed.notify_all();
     }
 
-    /// Creates a pipe and returns its write end, which is for the node. The thread that reads the pipe exits with the
-    /// node.
+    /// Creates a pipe and returns the write end for the node's output. The reader thread exits when the node does.
     fn pipe(&self, mut log: fs::File) -> io::Result<io::PipeWriter> {
         let (mut output, writer) = io::pipe()?;
         let reader = self.clone();
@@ -65,7 +64,7 @@ impl OutputReader {
                 drop(changed.wait_while(stopped, |stopped| *stopped));
                 match output.read(&mut chunk) {
                     Ok(0) | Err(_) => return,
-                    // If a line can't be written, the log file lacks it, but the node must not be affected.
+                    // Keep draining the pipe even if the log file can't be written, so that the node isn't affected.
                     Ok(length) => drop(log.write_all(&chunk[..length])),
                 }
             }
@@ -79,9 +78,9 @@ impl OutputReader {
 pub(crate) struct Server {
     node: Node,
     pub(crate) disk: Disk,
-    /// The number of times that the process was started.
+    /// The number of times the process was started.
     pub(crate) starts: Arc<AtomicU32>,
-    /// Whether the current fault may make the process exit.
+    /// True if the current fault may make the process exit.
     pub(crate) may_exit: bool,
     pub(crate) paused: bool,
     tracer: Option<Child>,
@@ -116,7 +115,7 @@ impl Server {
         }
     }
 
-    /// Returns the file in which libfaketime looks up the offset of the wall clock.
+    /// Returns the file from which libfaketime reads the wall clock offset.
     fn clock_file(&self) -> PathBuf {
         self.log_path.with_extension("clock")
     }
@@ -167,10 +166,10 @@ impl Server {
     pub(crate) fn kill(&mut self) {
         self.untrace();
         self.signal(Signal::KILL);
-        self.reap(KILL_MAX);
+        self.reap(KILL_TIMEOUT);
     }
 
-    /// Sends SIGTERM and returns whether the process exited with 0 in time. Kills it otherwise.
+    /// Sends SIGTERM, and kills the process on timeout. Returns true if it exited cleanly in time.
     pub(crate) fn stop(&mut self) -> bool {
         self.resume();
         self.untrace();
@@ -179,7 +178,7 @@ impl Server {
             return true;
         }
         self.signal(Signal::TERM);
-        let clean_exit = self.wait_for_exit(STOP_MAX).is_some_and(|status| status.success());
+        let clean_exit = self.wait_for_exit(STOP_TIMEOUT).is_some_and(|status| status.success());
         self.kill();
         clean_exit
     }
@@ -190,20 +189,20 @@ impl Server {
         self.paused = true;
     }
 
-    /// Lets a paused process continue.
+    /// Resumes a paused process.
     pub(crate) fn resume(&mut self) {
         if std::mem::take(&mut self.paused) {
             self.signal(Signal::CONT);
         }
     }
 
-    /// Frees the space that RocksDB has preallocated for its write-ahead log. Otherwise, the log would continue on a
-    /// full disk for longer than a fault lasts.
+    /// Frees the space that RocksDB has preallocated for its write-ahead log. With that space, appends would keep
+    /// succeeding for the whole duration of a full-disk fault.
     pub(crate) fn free_preallocated_space(&mut self) -> io::Result<()> {
         let pid = self.running_pid()?.as_raw_nonzero().to_string();
-        // The node must not append between reading a file's length and truncating the file to it.
+        // Pause the node so that the truncation can't race with an append.
         self.pause();
-        let deadline = Instant::now() + ATTACH_MAX;
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
         while !all_threads_have(&pid, "State:\tT") {
             if Instant::now() > deadline {
                 self.resume();
@@ -216,15 +215,15 @@ impl Server {
         freed
     }
 
-    /// Stops reading the output, or resumes. Returns an error if the output goes to a file.
+    /// Stops or resumes draining the node's output. Returns an error if the output isn't piped.
     pub(crate) fn set_unread(&self, unread: bool) -> io::Result<()> {
         let reader = self.reader.as_ref();
-        let file = || io::Error::new(io::ErrorKind::Unsupported, "its output is not a pipe");
+        let file = || io::Error::new(io::ErrorKind::Unsupported, "the node's output is not a pipe");
         reader.ok_or_else(file)?.set_stopped(unread);
         Ok(())
     }
 
-    /// Limits how many file descriptors the process may have open from now on.
+    /// Sets the process's file descriptor limit.
     pub(crate) fn limit_files(&self, limit: u64) -> io::Result<()> {
         let pid = self.running_pid()?;
         let limits = Rlimit {
@@ -235,8 +234,8 @@ impl Server {
         Ok(())
     }
 
-    /// Injects errors or delays into all further syncs of the process. `injection` is what follows
-    /// `inject=fsync,fdatasync:` in an option of strace. Returns once strace has attached to every thread.
+    /// Uses strace to inject errors or delays into the process's fsyncs. `injection` is appended to strace's
+    /// `inject=fsync,fdatasync:` option. Returns once strace has attached to every thread.
     ///
     /// Returns an `Unsupported` or `NotFound` error if strace can't be used on this machine.
     pub(crate) fn trace_syncs(&mut self, injection: &str) -> io::Result<()> {
@@ -253,14 +252,14 @@ impl Server {
             .stderr(fs::File::create(&log)?)
             .spawn()
             .map_err(|error| io::Error::new(error.kind(), format!("strace: {error}")))?;
-        let wanted = format!("TracerPid:\t{}\n", tracer.id());
+        let status_line = format!("TracerPid:\t{}\n", tracer.id());
         let tracer = self.tracer.insert(tracer);
-        let deadline = Instant::now() + ATTACH_MAX;
-        while !all_threads_have(&pid, &wanted) {
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
+        while !all_threads_have(&pid, &status_line) {
             if Instant::now() > deadline || tracer.try_wait()?.is_some() {
                 let message = fs::read_to_string(&log).unwrap_or_default();
                 self.untrace();
-                // If the node has exited meanwhile, strace isn't to blame.
+                // Don't report strace as unsupported if it failed because the node exited.
                 if !self.is_running() {
                     return Err(self.not_running());
                 }
@@ -274,7 +273,7 @@ impl Server {
         Ok(())
     }
 
-    /// Returns whether the last injection of [`Server::trace_syncs`] affected any sync.
+    /// Returns true if the last [`Server::trace_syncs`] call affected at least one fsync.
     pub(crate) fn injection_had_effect(&self) -> bool {
         let traced = fs::read_to_string(self.log_path.with_extension("syncs"));
         traced.is_ok_and(|traced| traced.contains("(INJECTED") || traced.contains("(DELAYED"))
@@ -285,9 +284,9 @@ impl Server {
         if let Some(mut tracer) = self.tracer.take() {
             // On SIGTERM, strace detaches from all threads.
             if let Some(pid) = Pid::from_raw(tracer.id().cast_signed()) {
-                let _gone = rustix::process::kill_process(pid, Signal::TERM);
+                let _signalled = rustix::process::kill_process(pid, Signal::TERM);
             }
-            let deadline = Instant::now() + KILL_MAX;
+            let deadline = Instant::now() + KILL_TIMEOUT;
             while matches!(tracer.try_wait(), Ok(None)) {
                 if Instant::now() > deadline {
                     let _killed = tracer.kill();
@@ -299,34 +298,31 @@ impl Server {
         }
     }
 
-    /// Returns the process id, or an error if no fault can be injected because the node isn't running.
+    /// Returns the process id, or an error if the node isn't running.
     fn running_pid(&self) -> io::Result<Pid> {
         self.try_pid().ok_or_else(|| self.not_running())
     }
 
     fn not_running(&self) -> io::Error {
-        io::Error::other(format!(
-            "no fault can be injected, because {} is not running",
-            self.name
-        ))
+        io::Error::other(format!("cannot inject the fault: {} is not running", self.name))
     }
 
     fn reap(&mut self, timeout: Duration) {
         // A killed process whose disk is frozen exits only after the disk is thawed.
         if self.is_running() && self.wait_for_exit(timeout).is_none() {
             let _thawed = self.disk.thaw();
-            self.wait_for_exit(KILL_MAX);
+            self.wait_for_exit(KILL_TIMEOUT);
         }
         self.forget_process();
         self.paused = false;
     }
 
-    /// Forgets a process that has exited, and removes the shared memory that libfaketime leaves behind after a kill.
+    /// Drops the handle of an exited process, and removes the shared memory that libfaketime leaks when killed.
     fn forget_process(&mut self) {
         let Some(child) = self.take_child() else { return };
-        for what in ["faketime_shm_", "sem.faketime_sem_"] {
+        for prefix in ["faketime_shm_", "sem.faketime_sem_"] {
             // The files exist only if libfaketime was loaded.
-            let _gone = fs::remove_file(format!("/dev/shm/{what}{}", child.id()));
+            let _removed = fs::remove_file(format!("/dev/shm/{prefix}{}", child.id()));
         }
     }
 }
@@ -341,16 +337,16 @@ impl Drop for Server {
     }
 }
 
-fn all_threads_have(pid: &str, wanted: &str) -> bool {
+fn all_threads_have(pid: &str, status_line: &str) -> bool {
     let Ok(threads) = fs::read_dir(format!("/proc/{pid}/task")) else {
         return false;
     };
     threads
         .flatten()
-        .all(|thread| fs::read_to_string(thread.path().join("status")).is_ok_and(|status| status.contains(wanted)))
+        .all(|thread| fs::read_to_string(thread.path().join("status")).is_ok_and(|status| status.contains(status_line)))
 }
 
-/// Truncates each write-ahead log to its own length, which frees the blocks behind its end.
+/// Truncates each write-ahead log to its current length, which frees any preallocated blocks.
 fn truncate_logs(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();

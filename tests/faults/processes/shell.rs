@@ -1,4 +1,4 @@
-//! Runs external programs with a time limit.
+//! Runs external programs with a timeout.
 
 use std::{
     ffi::OsStr,
@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// Returns an error if the program can't be started, fails, or runs for longer than a minute.
 pub(crate) fn run<S: AsRef<OsStr>>(program: &str, arguments: &[S]) -> io::Result<String> {
-    // Pipes would block a program that prints more than they can buffer.
+    // Capture output in files, because a full pipe would block the program.
     let (stdout, stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
     let mut child = Command::new(program)
         .args(arguments)
@@ -56,15 +56,15 @@ fn read_output(mut file: File) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Returns whether a program is installed.
+/// Returns true if a program is installed.
 pub(super) fn is_installed(program: &str) -> bool {
     let Some(path) = std::env::var_os("PATH") else {
         return false;
     };
-    let more = ["/usr/sbin", "/sbin"].map(std::path::PathBuf::from);
+    let sbin_dirs = ["/usr/sbin", "/sbin"].map(std::path::PathBuf::from);
     std::env::split_paths(&path)
-        .chain(more)
-        .any(|folder| folder.join(program).is_file())
+        .chain(sbin_dirs)
+        .any(|dir| dir.join(program).is_file())
 }
 
 #[test]

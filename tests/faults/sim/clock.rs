@@ -1,4 +1,4 @@
-//! A node's simulated clocks, which may run at a wrong rate, jump or stop.
+//! A node's simulated clocks, which can drift, jump or stop.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -10,9 +10,9 @@ use roster::node::Clock;
 use crate::overlapping::Overlapping;
 
 /// The wall clock at the beginning of every simulation, in milliseconds of Unix time.
-const WALL_BEGINS_MS: i64 = 1_700_000_000_000;
+const WALL_START_MS: i64 = 1_700_000_000_000;
 
-/// The clocks of one machine. They continue while its node is down.
+/// The clocks of one machine. They keep running while its node is down.
 #[derive(Clone, Debug)]
 pub(super) struct SkewedClock(Arc<Mutex<State>>);
 
@@ -21,13 +21,13 @@ struct State {
     /// The simulated time at which the clock showed `reading`.
     since: Duration,
     reading: Duration,
-    /// The current rates, if they differ from 1; 0 = the clock has stopped.
+    /// Active overrides of the normal rate of 1. A rate of 0 stops the clock.
     rates: Overlapping<f64>,
     wall_ahead_ms: i64,
 }
 
 impl SkewedClock {
-    /// Creates clocks of which the monotonic one already shows `reading`.
+    /// Creates the clocks, with the monotonic clock starting at `reading`.
     pub(super) fn new(reading: Duration) -> Self {
         Self(Arc::new(Mutex::new(State {
             since: Duration::ZERO,
@@ -37,14 +37,14 @@ impl SkewedClock {
         })))
     }
 
-    /// Changes the rate of the monotonic clock. Returns a number with which [`SkewedClock::unbend`] undoes it.
+    /// Changes the rate of the monotonic clock. Returns an id for [`SkewedClock::end_rate`].
     pub(super) fn set_rate(&self, now: Duration, rate: f64) -> u64 {
         self.change(now, |rates| rates.begin(rate))
     }
 
-    /// Undoes one call of [`SkewedClock::bend`].
-    pub(super) fn end_rate(&self, now: Duration, number: u64) {
-        self.change(now, |rates| rates.end(number));
+    /// Undoes one call to [`SkewedClock::set_rate`].
+    pub(super) fn end_rate(&self, now: Duration, id: u64) {
+        self.change(now, |rates| rates.end(id));
     }
 
     fn change<T>(&self, now: Duration, change: impl FnOnce(&mut Overlapping<f64>) -> T) -> T {
@@ -79,14 +79,14 @@ impl State {
 impl Clock for SkewedClock {
     fn now(&self) -> Duration {
         let state = self.lock();
-        // While turmoil drops a host there is no simulated time, so return the last reading.
+        // Simulated time is unavailable while turmoil drops a host, so fall back to the last reading.
         state.read(turmoil::sim_elapsed().unwrap_or(state.since))
     }
 
     fn wall_ms(&self) -> u64 {
         let elapsed = turmoil::sim_elapsed().unwrap_or_default().as_millis();
         let ahead = self.lock().wall_ahead_ms;
-        let wall = WALL_BEGINS_MS + ahead + i64::try_from(elapsed).unwrap_or(0);
+        let wall = WALL_START_MS + ahead + i64::try_from(elapsed).unwrap_or(0);
         u64::try_from(wall).unwrap_or(0)
     }
 }
@@ -99,7 +99,7 @@ mod tests {
     fn rate_applies_from_when_it_is_set() {
         let clock = SkewedClock::new(Duration::from_secs(100));
         let slow = clock.set_rate(Duration::from_secs(10), 0.5);
-        let still = clock.set_rate(Duration::from_secs(20), 0.0);
+        let stopped = clock.set_rate(Duration::from_secs(20), 0.0);
         let read = |at| clock.lock().read(Duration::from_secs(at));
         assert_eq!(read(30), Duration::from_secs(115));
         clock.jump(Duration::from_secs(7));
@@ -109,7 +109,7 @@ mod tests {
             Duration::from_secs(122),
             "the clock must stay stopped until that fault ends, too"
         );
-        clock.end_rate(Duration::from_secs(50), still);
+        clock.end_rate(Duration::from_secs(50), stopped);
         assert_eq!(read(51), Duration::from_secs(123));
     }
 }

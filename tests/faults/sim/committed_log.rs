@@ -14,18 +14,19 @@ use crate::{
     recorder::Recorder,
 };
 
-/// Records every committed log record of the running nodes, including purged ones.
+/// Records every committed log entry of the running nodes, including purged ones.
 pub(super) fn dump(machines: &[Machine], recorder: &Recorder) {
     for machine in machines {
         let Some(running) = machine.running() else { continue };
-        // An installed snapshot may be about to replace records that are committed but not yet applied.
+        // Stop at the applied index: later entries may be about to be replaced by a snapshot, even below the commit
+        // index.
         let applied = running.node.raft().status().applied_index;
         for (index, bytes) in machine.disk.archive(applied.0) {
             let record = match LogRecord::decode(bytes) {
                 Ok(record) => record,
-                Err(error) => panic!("{} wrote an invalid log record at index {index}: {error}", machine.name),
+                Err(error) => panic!("{} wrote an invalid log entry at index {index}: {error}", machine.name),
             };
-            let payload = match record.payload.expect("each record has a payload") {
+            let payload = match record.payload.expect("every entry has a payload") {
                 LogPayload::Blank(_) => Payload::Blank,
                 LogPayload::Membership(_) => Payload::Membership,
                 LogPayload::Entry(entry) => Payload::Entry(Entry {
@@ -57,7 +58,7 @@ pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
             node: machine.name.clone(),
             sent: at,
             ended: at,
-            // The node may forget a term that isn't on its disk yet.
+            // Report the durable term, because the in-memory term can regress after a crash.
             term: machine
                 .disk
                 .durable_vote()
@@ -77,7 +78,7 @@ pub(super) fn sample(machines: &[Machine], now: Duration, recorder: &Recorder) {
     }
 }
 
-/// Returns whether a log record contains a client's command. Blank records, tick entries and renewals don't.
+/// Returns true if a log entry contains a client command. Blank entries, tick entries and renewals don't count.
 pub(super) fn has_command(record: &[u8]) -> bool {
     let payload = LogRecord::decode(record).map(|record| record.payload);
     matches!(payload, Ok(Some(LogPayload::Entry(entry))) if !entry.commands.is_empty())

@@ -1,16 +1,15 @@
-//! A simulated disk, which loses what wasn't synced when its node crashes.
+//! A simulated disk that loses unsynced writes when its node crashes.
 //!
 //! ```text
 //! append, mark, truncate, purge ──► view (readable immediately) and queue ──► writer (waits for a sync) ──► platter
 //!                                                                                     └──► done
 //! ```
 //!
-//! The view is what the node reads, and the platter is what survives a crash. Each node has a [`Disk`], which outlives
-//! the node's crashes. A crash discards the view and the queue, except for the first writes of the queue, which may
-//! have reached the platter. After a power cut, these may be none. After a `kill -9`, they include at least all that
-//! had waited for [`WRITE_DELAY_MAX`].
+//! The view is what the node reads, and the platter is what survives a crash. Each node keeps its [`Disk`] across
+//! restarts. On a crash, a random prefix of the queue reaches the platter and the rest is lost. After a power cut, the
+//! prefix may be empty. After a `kill -9`, it includes every write that was queued for at least [`WRITE_DELAY_MAX`].
 //!
-//! A disk can be slow, be frozen, or fail until its node restarts. It keeps copies of purged records, because the
+//! A disk can be slowed down, frozen, or made to fail until its node restarts. It archives purged entries, because the
 //! checkers need the whole log.
 
 mod image;
@@ -36,14 +35,14 @@ use tokio::{sync::Notify, time::Instant};
 use self::image::{Change, Image, marker_key};
 use crate::overlapping::Overlapping;
 
-/// The maximum number of writes without a sync that wait before they are written.
+/// Writes that don't need an fsync are buffered until this many are queued.
 const UNSYNCED_WRITES_MAX: usize = 64;
-/// The maximum time that such writes wait. The commit marker is one of them.
+/// The longest a write that doesn't need an fsync, such as the commit marker, stays buffered.
 pub(super) const WRITE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The maximum duration of a sync without faults, in microseconds.
 const SYNC_MAX_US: u64 = 2_500;
-/// The number of newest records that are read without waiting for the disk, as if they were cached.
-const RECENT: u64 = 32;
+/// The number of entries at the tail of the log that are treated as cached.
+const CACHED_ENTRIES: u64 = 32;
 
 /// The disk of one node.
 #[derive(Clone, Debug)]
@@ -60,13 +59,13 @@ struct Inner {
     platter: Image,
     view: Image,
     queue: VecDeque<QueuedWrite>,
-    /// The number of times that the disk was opened. The writer of an earlier process stops writing.
-    life: u64,
-    /// Additional durations of each sync.
-    slow: Overlapping<Duration>,
+    /// Incremented on every open and crash, so that the previous process's writer knows to stop.
+    generation: u64,
+    /// Extra latency added to each sync.
+    extra_latency: Overlapping<Duration>,
     frozen: Overlapping<()>,
-    /// Whether the next sync fails.
-    fails: bool,
+    /// True if the next sync fails.
+    fail_next_sync: bool,
     stopped: Option<StorageError>,
     purged: BTreeMap<u64, Bytes>,
     rng: StdRng,
@@ -88,12 +87,12 @@ impl std::fmt::Debug for NoDebug {
     }
 }
 
-/// The way in which a node crashes.
+/// The type of crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Crash {
-    /// `kill -9`: what the process had written is kept, whether it was synced or not.
+    /// `kill -9`: completed writes survive, even if they weren't synced.
     Process,
-    /// A power cut: only what was synced is certainly kept.
+    /// A power cut: only synced writes are guaranteed to survive.
     Power,
 }
 
@@ -101,7 +100,7 @@ pub(super) enum Crash {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum DurableRecord {
     Record(Bytes),
-    /// Nothing, because the record was purged. A snapshot covers it.
+    /// The entry was purged and is covered by a snapshot.
     Purged,
     Nothing,
 }
@@ -113,10 +112,10 @@ impl Disk {
             platter: Image::default(),
             view: Image::default(),
             queue: VecDeque::new(),
-            life: 0,
-            slow: Overlapping::default(),
+            generation: 0,
+            extra_latency: Overlapping::default(),
             frozen: Overlapping::default(),
-            fails: false,
+            fail_next_sync: false,
             stopped: None,
             purged: BTreeMap::new(),
             rng: StdRng::seed_from_u64(seed),
@@ -129,81 +128,82 @@ impl Disk {
         }
     }
 
-    /// Opens the disk for a new process of its node. The writer runs on the caller's runtime.
+    /// Opens the disk when its node starts. Spawns the writer on the caller's runtime.
     pub(super) fn open(&self) -> SimulatedLog {
-        let life = {
+        let generation = {
             let mut inner = self.lock();
             inner.view = inner.platter.clone();
             inner.queue.clear();
             inner.stopped = None;
-            inner.fails = false;
-            inner.life += 1;
-            inner.life
+            inner.fail_next_sync = false;
+            inner.generation += 1;
+            inner.generation
         };
-        tokio::spawn(self.clone().write_all(life));
+        tokio::spawn(self.clone().write_all(generation));
         SimulatedLog(self.clone())
     }
 
-    /// Crashes the node. Returns whether everything that had waited for [`WRITE_DELAY_MAX`] reached the platter.
-    pub(super) fn crash(&self, how: Crash, now: Duration) -> bool {
+    /// Simulates a crash. Returns true if all writes older than [`WRITE_DELAY_MAX`] are guaranteed to have survived.
+    pub(super) fn crash(&self, crash_kind: Crash, now: Duration) -> bool {
         let mut guard = self.lock();
         let inner = &mut *guard;
-        inner.life += 1;
-        let keeps_time = inner.slow.current().is_none() && inner.frozen.current().is_none() && inner.stopped.is_none();
-        let is_written = how == Crash::Process && keeps_time;
-        let waited = |waiting: &&QueuedWrite| is_written && waiting.since + WRITE_DELAY_MAX <= now;
-        let written = inner.queue.iter().take_while(waited).count();
-        let reached = match inner.rng.random_range(0..4) {
+        inner.generation += 1;
+        let is_healthy =
+            inner.extra_latency.current().is_none() && inner.frozen.current().is_none() && inner.stopped.is_none();
+        let old_writes_survive = crash_kind == Crash::Process && is_healthy;
+        let is_old = |queued: &&QueuedWrite| old_writes_survive && queued.since + WRITE_DELAY_MAX <= now;
+        let written = inner.queue.iter().take_while(is_old).count();
+        let surviving = match inner.rng.random_range(0..4) {
             0 => inner.queue.len(),
             1 => inner.rng.random_range(written..=inner.queue.len()),
             _ => written,
         };
-        let waiting: Vec<QueuedWrite> = inner.queue.drain(..).collect();
-        for waiting in waiting.iter().take(reached) {
-            let gone = inner.platter.apply(&waiting.change);
-            inner.purged.extend(gone);
+        let queued: Vec<QueuedWrite> = inner.queue.drain(..).collect();
+        for queued in queued.iter().take(surviving) {
+            let purged = inner.platter.apply(&queued.change);
+            inner.purged.extend(purged);
         }
         inner.view = inner.platter.clone();
-        // Dropping the waiting writes may run code of their callers, so release the lock first.
+        // Dropping queued writes drops their callbacks, which can run arbitrary code, so release the lock first.
         drop(guard);
-        drop(waiting);
-        is_written
+        drop(queued);
+        old_writes_survive
     }
 
-    /// Makes each sync take this much longer. Returns a number with which [`Disk::hurry`] undoes it.
+    /// Adds latency to every sync. Returns an id for [`Disk::end_slow_down`].
     pub(super) fn slow_down(&self, by: Duration) -> u64 {
-        self.lock().slow.begin(by)
+        self.lock().extra_latency.begin(by)
     }
 
-    /// Undoes one call of [`Disk::slow_down`].
-    pub(super) fn end_slow_down(&self, number: u64) {
-        self.lock().slow.end(number);
+    /// Undoes one call to [`Disk::slow_down`].
+    pub(super) fn end_slow_down(&self, id: u64) {
+        self.lock().extra_latency.end(id);
     }
 
-    /// Makes all syncs hang. Returns a number with which [`Disk::thaw`] undoes it.
+    /// Makes all syncs hang. Returns an id for [`Disk::thaw`].
     pub(super) fn freeze(&self) -> u64 {
         self.lock().frozen.begin(())
     }
 
-    /// Undoes one call of [`Disk::freeze`]. Syncs in progress continue when the last one is undone.
-    pub(super) fn thaw(&self, number: u64) {
-        self.lock().frozen.end(number);
+    /// Undoes one call to [`Disk::freeze`]. Blocked syncs resume once no freeze remains.
+    pub(super) fn thaw(&self, id: u64) {
+        self.lock().frozen.end(id);
         self.work.notify_one();
     }
 
-    /// Returns whether syncs hang.
+    /// Returns true if syncs hang.
     pub(super) fn is_frozen(&self) -> bool {
         self.lock().frozen.current().is_some()
     }
 
     /// Makes the next sync fail. Nothing is written after it until the node restarts.
     pub(super) fn fail_next_sync(&self) {
-        self.lock().fails = true;
+        self.lock().fail_next_sync = true;
     }
 
     /// Undoes [`Disk::fail_next_sync`], unless a sync has already failed.
     pub(super) fn cancel_failure(&self) {
-        self.lock().fails = false;
+        self.lock().fail_next_sync = false;
     }
 
     /// Waits until the disk has failed.
@@ -217,19 +217,19 @@ impl Disk {
         }
     }
 
-    /// Returns whether the disk has failed since it was opened.
+    /// Returns true if the disk has failed since it was opened.
     pub(super) fn has_failed(&self) -> bool {
         self.lock().stopped.is_some()
     }
 
-    /// Returns how long the oldest write that has a caller has waited at this simulated time.
+    /// Returns the age of the oldest queued write that a caller is waiting for.
     pub(super) fn oldest_write_age(&self, now: Duration) -> Duration {
         let inner = self.lock();
-        let oldest = inner.queue.iter().find(|waiting| waiting.done.is_some());
-        oldest.map_or(Duration::ZERO, |waiting| now.saturating_sub(waiting.since))
+        let oldest = inner.queue.iter().find(|queued| queued.done.is_some());
+        oldest.map_or(Duration::ZERO, |queued| now.saturating_sub(queued.since))
     }
 
-    /// Returns what a power cut would leave at a log index.
+    /// Returns the durable contents of the log at `index`.
     pub(super) fn durable_record(&self, index: u64) -> DurableRecord {
         let inner = self.lock();
         match inner.platter.get(index) {
@@ -239,14 +239,14 @@ impl Disk {
         }
     }
 
-    /// Returns the vote that a power cut would leave.
+    /// Returns the vote that would survive a power cut.
     pub(super) fn durable_vote(&self) -> Option<Vote> {
         let inner = self.lock();
         let bytes = inner.platter.markers.get(&marker_key(Marker::Vote))?;
         Some(Vote::decode(bytes.as_ref()).expect("markers are stored unchanged"))
     }
 
-    /// Returns the term of the vote that the node currently reads.
+    /// Returns the term of the node's current vote, which may not be durable yet.
     pub(super) fn term_in_view(&self) -> u64 {
         let inner = self.lock();
         let bytes = inner.view.markers.get(&marker_key(Marker::Vote));
@@ -260,7 +260,7 @@ impl Disk {
         inner.view.end().max(inner.platter.end()).saturating_sub(1)
     }
 
-    /// Returns a record as the node currently reads it.
+    /// Returns the entry at `index`, which may not be durable yet.
     pub(super) fn record(&self, index: u64) -> Option<Bytes> {
         self.lock().view.get(index).cloned()
     }
@@ -271,13 +271,13 @@ impl Disk {
         inner.view.is_purged.then(|| inner.view.start.saturating_sub(1))
     }
 
-    /// Returns whether the log has ever contained a record.
+    /// Returns true if the log has ever contained an entry.
     pub(super) fn has_log(&self) -> bool {
         let inner = self.lock();
         inner.view.is_purged || !inner.view.records.is_empty()
     }
 
-    /// Returns all records up to an index, including purged ones.
+    /// Returns all entries up to `through`, including purged ones.
     pub(super) fn archive(&self, through: u64) -> BTreeMap<u64, Bytes> {
         let inner = self.lock();
         let mut all = inner.purged.clone();
@@ -292,30 +292,33 @@ impl Disk {
         self.lock().syncs
     }
 
-    async fn write_all(self, life: u64) {
+    async fn write_all(self, generation: u64) {
         loop {
-            let Some(count) = self.wait_due(life).await else { return };
-            if !self.sync(life, count).await {
+            let Some(count) = self.wait_due(generation).await else {
+                return;
+            };
+            if !self.sync(generation, count).await {
                 return;
             }
         }
     }
 
-    /// Waits until writes are due. Returns how many the next sync covers, or `None` when the process has exited.
-    async fn wait_due(&self, life: u64) -> Option<usize> {
+    /// Waits until the queue needs flushing. Returns the number of writes to sync, or `None` if the node has crashed or
+    /// the disk has failed.
+    async fn wait_due(&self, generation: u64) -> Option<usize> {
         let mut since: Option<Instant> = None;
         loop {
             let work = self.work.notified();
             let overdue = since.is_some_and(|since| since.elapsed() >= WRITE_DELAY_MAX);
             {
                 let inner = self.lock();
-                if inner.life != life || inner.stopped.is_some() {
+                if inner.generation != generation || inner.stopped.is_some() {
                     return None;
                 }
-                let hurried = inner.queue.iter().any(|waiting| {
-                    waiting.done.is_some() || matches!(waiting.change, Change::Append(_) | Change::Purge(..))
+                let needs_sync = inner.queue.iter().any(|queued| {
+                    queued.done.is_some() || matches!(queued.change, Change::Append(_) | Change::Purge(..))
                 });
-                if hurried || overdue || inner.queue.len() >= UNSYNCED_WRITES_MAX {
+                if needs_sync || overdue || inner.queue.len() >= UNSYNCED_WRITES_MAX {
                     return Some(inner.queue.len());
                 }
                 if !inner.queue.is_empty() {
@@ -323,20 +326,20 @@ impl Disk {
                 }
             }
             match since {
-                // Check again, whether there was a signal or a timeout.
+                // Recheck the queue after either a notification or a timeout.
                 Some(since) => drop(tokio::time::timeout_at(since + WRITE_DELAY_MAX, work).await),
                 None => work.await,
             }
         }
     }
 
-    async fn sync(&self, life: u64, count: usize) -> bool {
-        let takes = {
+    async fn sync(&self, generation: u64, count: usize) -> bool {
+        let latency = {
             let mut inner = self.lock();
-            let usual = Duration::from_micros(inner.rng.random_range(0..SYNC_MAX_US));
-            usual + inner.slow.current().copied().unwrap_or_default()
+            let base_latency = Duration::from_micros(inner.rng.random_range(0..SYNC_MAX_US));
+            base_latency + inner.extra_latency.current().copied().unwrap_or_default()
         };
-        tokio::time::sleep(takes).await;
+        tokio::time::sleep(latency).await;
         loop {
             let thawed = self.work.notified();
             if !self.is_frozen() {
@@ -347,10 +350,10 @@ impl Disk {
         let (done, outcome) = {
             let mut guard = self.lock();
             let inner = &mut *guard;
-            if inner.life != life {
+            if inner.generation != generation {
                 return false;
             }
-            if std::mem::take(&mut inner.fails) {
+            if std::mem::take(&mut inner.fail_next_sync) {
                 let source: Arc<dyn std::error::Error + Send + Sync> = Arc::new(io::Error::other("simulated EIO"));
                 let error = StorageError::Failed {
                     path: PathBuf::from("log"),
@@ -358,17 +361,17 @@ impl Disk {
                     source,
                 };
                 inner.stopped = Some(error.clone());
-                // The writes of a failed sync may still be on the disk, so the queue is kept for the crash that
-                // follows.
+                // Writes may reach the disk even though the sync failed. Keep them queued, and let the ensuing crash
+                // decide which ones survive.
                 let done: Vec<Done> = inner.queue.iter_mut().filter_map(|w| Some(w.done.take()?.0)).collect();
                 (done, Err(error))
             } else {
                 inner.syncs += 1;
                 let mut done = Vec::new();
-                for mut waiting in inner.queue.drain(..count) {
-                    let gone = inner.platter.apply(&waiting.change);
-                    inner.purged.extend(gone);
-                    done.extend(waiting.done.take().map(|done| done.0));
+                for mut queued in inner.queue.drain(..count) {
+                    let purged = inner.platter.apply(&queued.change);
+                    inner.purged.extend(purged);
+                    done.extend(queued.done.take().map(|done| done.0));
                 }
                 (done, Ok(()))
             }
@@ -387,7 +390,7 @@ impl Disk {
     }
 }
 
-/// The log on a disk, as one process of its node sees it.
+/// A running node's handle to the log on its simulated disk.
 #[derive(Clone, Debug)]
 pub(super) struct SimulatedLog(Disk);
 
@@ -420,8 +423,8 @@ impl LogStorage for SimulatedLog {
     fn append(&self, records: Vec<Record>, done: Done) {
         let expected = {
             let inner = self.0.lock();
-            let anywhere = inner.view.records.is_empty() && !inner.view.is_purged;
-            if anywhere {
+            let is_pristine = inner.view.records.is_empty() && !inner.view.is_purged;
+            if is_pristine {
                 records.first().map_or(0, |first| first.index)
             } else {
                 inner.view.end()
@@ -431,12 +434,12 @@ impl LogStorage for SimulatedLog {
             let found = record.index;
             return done(Err(StorageError::Order { expected, found }));
         }
-        // `done` has received the error.
-        let _refused = self.apply_and_queue(Change::Append(records), Some(done));
+        // Errors are reported through `done`.
+        let _result = self.apply_and_queue(Change::Append(records), Some(done));
     }
 
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
-        let _refused = self.apply_and_queue(Change::Mark(marker, bytes), done);
+        let _result = self.apply_and_queue(Change::Mark(marker, bytes), done);
     }
 
     fn marker(&self, marker: Marker) -> Option<Bytes> {
@@ -479,7 +482,7 @@ impl LogStorage for SimulatedLog {
     }
 
     fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<Record>>, StorageError> {
-        let recent = range.start + RECENT >= self.0.lock().view.end();
+        let recent = range.start + CACHED_ENTRIES >= self.0.lock().view.end();
         recent.then(|| self.read(range, max_bytes)).transpose()
     }
 

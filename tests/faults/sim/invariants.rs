@@ -1,5 +1,5 @@
-//! Checks invariants while a simulation runs: terms and indexes go back only as far as a crash allows, no two nodes
-//! commit different records at one index, and what a leader considers committed is synced on a majority of disks.
+//! Checks invariants while a simulation runs: terms and indexes regress only as far as a crash allows, no two nodes
+//! commit different entries at the same index, and committed entries are durable on a majority of disks.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,12 +17,12 @@ use super::{
     trace::{Trace, digest},
 };
 
-/// The observations so far.
+/// Checks each node's state against earlier observations.
 pub(super) struct InvariantChecker {
-    /// A digest of the record that some node committed, for each log index.
+    /// The digest of the committed entry at each log index.
     committed: BTreeMap<u64, u64>,
     nodes: Vec<NodeObservation>,
-    /// The applied indexes of each node with their times, for as long as a killed node may lose them.
+    /// Each node's recent applied indexes with timestamps, covering the window that a `kill -9` may lose.
     applied: Vec<VecDeque<(Duration, LogIndex)>>,
     /// The highest index that a node committed.
     pub(super) highest: u64,
@@ -36,8 +36,8 @@ struct NodeObservation {
     committed: LogIndex,
     applied: LogIndex,
     /// The minimum applied index after a restart.
-    kept: LogIndex,
-    /// The last index at which the node's record was compared with those of the others.
+    min_applied: LogIndex,
+    /// The index up to which this node's log has been compared with the other nodes' logs.
     compared: u64,
     last_led_term: Term,
 }
@@ -53,43 +53,44 @@ impl InvariantChecker {
         }
     }
 
-    /// Notes that a node crashed, so that it may have forgotten what wasn't on its disk. `is_written` means that it
-    /// must still know what it had applied [`WRITE_DELAY_MAX`] before the crash.
-    pub(super) fn crashed(&mut self, at: usize, disk: &Disk, is_written: bool, now: Duration) {
+    /// Records a crash, in which the node may lose state that wasn't durable. If `old_writes_survive` is true, the node
+    /// must recover everything it applied more than [`WRITE_DELAY_MAX`] before the crash.
+    pub(super) fn crashed(&mut self, at: usize, disk: &Disk, old_writes_survive: bool, now: Duration) {
         let applied = std::mem::take(&mut self.applied[at]);
         let mut before = applied.iter().rev().filter(|(at, _)| *at + WRITE_DELAY_MAX < now);
-        let kept = before.next().map_or(LogIndex(0), |(_, applied)| *applied);
-        self.nodes[at].kept = if is_written { kept } else { LogIndex(0) };
+        let min_applied = before.next().map_or(LogIndex(0), |(_, applied)| *applied);
+        self.nodes[at].min_applied = if old_writes_survive { min_applied } else { LogIndex(0) };
         self.nodes[at].term = Term(disk.durable_vote().map_or(0, |vote| vote.term));
     }
 
     /// Checks all running nodes.
     ///
     /// # Errors
-    /// An invariant is violated. The text starts with the name of the invariant.
+    /// An invariant is violated. The message starts with the invariant's name.
     pub(super) fn check(&mut self, machines: &[Machine], now: Duration, trace: &Trace) -> Result<(), String> {
         for (at, machine) in machines.iter().enumerate() {
             let Some(running) = machine.running() else { continue };
             let status = running.node.raft().status();
-            let seen = self.nodes[at];
-            if status.term < seen.term {
+            let previous = self.nodes[at];
+            if status.term < previous.term {
                 return Err(format!(
                     "R1: {} went back from term {} to term {}",
-                    machine.name, seen.term.0, status.term.0
+                    machine.name, previous.term.0, status.term.0
                 ));
             }
-            let same_life = running.life == seen.life;
-            if same_life && (status.committed_index < seen.committed || status.applied_index < seen.applied) {
+            let same_process = running.life == previous.life;
+            if same_process && (status.committed_index < previous.committed || status.applied_index < previous.applied)
+            {
                 return Err(format!(
                     "R1: the commit index or the applied index of {} went back: {status:?}",
                     machine.name
                 ));
             }
-            if !same_life && status.applied_index < seen.kept {
+            if !same_process && status.applied_index < previous.min_applied {
                 return Err(format!(
                     "R1: {} was killed more than {WRITE_DELAY_MAX:?} after it had applied index {}, but restarted with \
                      {status:?}",
-                    machine.name, seen.kept.0
+                    machine.name, previous.min_applied.0
                 ));
             }
             let recent = &mut self.applied[at];
@@ -97,21 +98,25 @@ impl InvariantChecker {
             while recent.get(1).is_some_and(|(at, _)| *at + WRITE_DELAY_MAX < now) {
                 recent.pop_front();
             }
-            // A snapshot may replace records that were never committed. During its installation, they are still in the
-            // log and below the commit index. So compare a follower's records only up to its applied index.
+            // While a follower installs a snapshot, its log can still hold divergent entries below the commit index.
+            // Compare a follower's log only up to its applied index.
             let covered = status.snapshot_index.map_or(0, |covered| covered.0);
-            let from = if same_life { seen.compared.max(covered) } else { covered };
-            let leads = status.role == Role::Leader;
-            let through = if leads {
+            let from = if same_process {
+                previous.compared.max(covered)
+            } else {
+                covered
+            };
+            let is_leader = status.role == Role::Leader;
+            let through = if is_leader {
                 status.committed_index
             } else {
                 status.applied_index
             };
             self.check_agreement(machine, from + 1, through.0)?;
-            let mut led = seen.last_led_term;
-            if leads {
-                if led != status.term {
-                    led = status.term;
+            let mut last_led_term = previous.last_led_term;
+            if is_leader {
+                if last_led_term != status.term {
+                    last_led_term = status.term;
                     self.leaders += 1;
                     trace.note(format_args!("{} leads term {}", machine.name, status.term.0));
                 }
@@ -122,19 +127,19 @@ impl InvariantChecker {
                 term: status.term,
                 committed: status.committed_index,
                 applied: status.applied_index,
-                kept: LogIndex(0),
+                min_applied: LogIndex(0),
                 compared: from.max(through.0),
-                last_led_term: led,
+                last_led_term,
             };
         }
         Ok(())
     }
 
-    /// Checks that the records that a node newly committed are those that others committed.
+    /// Checks that a node's newly committed entries match what other nodes committed.
     fn check_agreement(&mut self, machine: &Machine, from: u64, through: u64) -> Result<(), String> {
         self.highest = self.highest.max(through);
         for index in from..=through {
-            // Records that were purged meanwhile or came with a snapshot can't be compared.
+            // Skip entries that were already purged or arrived in a snapshot.
             let Some(record) = machine.disk.record(index) else {
                 continue;
             };
@@ -142,7 +147,7 @@ impl InvariantChecker {
             let known = *self.committed.entry(index).or_insert(record);
             if known != record {
                 return Err(format!(
-                    "D2: {} committed another record at index {index} than other nodes did",
+                    "D2: {} committed an entry at index {index} that differs from other nodes",
                     machine.name
                 ));
             }
@@ -154,12 +159,12 @@ impl InvariantChecker {
         let Some(&record) = self.committed.get(&index) else {
             return Ok(());
         };
-        let holds = |machine: &&Machine| match machine.disk.durable_record(index) {
+        let has_entry = |machine: &&Machine| match machine.disk.durable_record(index) {
             DurableRecord::Record(bytes) => digest(&bytes) == record,
             DurableRecord::Purged => true,
             DurableRecord::Nothing => false,
         };
-        let covers = |machine: &&Machine| {
+        let has_snapshot = |machine: &&Machine| {
             let covered = machine
                 .running()
                 .and_then(|running| running.node.raft().status().snapshot_index);
@@ -167,7 +172,7 @@ impl InvariantChecker {
         };
         let holders: Vec<&str> = machines
             .iter()
-            .filter(|machine| holds(machine) || covers(machine))
+            .filter(|machine| has_entry(machine) || has_snapshot(machine))
             .map(|machine| machine.name.as_str())
             .collect();
         if holders.len() > machines.len() / 2 {

@@ -1,4 +1,4 @@
-//! A node of the simulated cluster: the parts that `server` assembles, with a simulated disk, clock and network.
+//! A simulated node, assembled like the real server but with a simulated disk, clock and network.
 
 use std::{
     io,
@@ -29,7 +29,7 @@ use super::{
     clock::SkewedClock,
     disk::Disk,
     network::{self, Streams},
-    peer_wrapper::{FirstViolation, MessageRepeats, PeerWrapper},
+    peer_wrapper::{FirstViolation, MessageDuplication, PeerWrapper},
     trace::Trace,
 };
 use crate::{
@@ -45,7 +45,7 @@ pub(super) const CLIENT_PORT: u16 = 7402;
 /// The maximum number of HTTP/2 streams on a client's connection.
 const STREAMS_MAX: u32 = 1_024;
 
-/// A machine with its node. Clones share it, and it outlives the node's crashes.
+/// A shared handle to a simulated machine, which outlives crashes of its node.
 #[derive(Clone)]
 pub(super) struct Machine(Arc<Inner>);
 
@@ -55,23 +55,23 @@ pub(super) struct Inner {
     pub(super) cluster_id: ClusterId,
     pub(super) initial_members: Vec<Member>,
     pub(super) disk: Disk,
-    pub(super) folder: DataDir,
+    pub(super) dir: DataDir,
     pub(super) clock: SkewedClock,
     pub(super) streams: Streams,
     pub(super) trace: Trace,
-    pub(super) repeats: MessageRepeats,
+    pub(super) duplication: MessageDuplication,
     pub(super) violation: FirstViolation,
     pub(super) recorder: Recorder,
     pub(super) settings: Settings,
     pub(super) seed: u64,
-    /// The limits on the disk space that are currently in effect.
+    /// The active disk space limits.
     space: Mutex<Overlapping<DiskSpace>>,
     running: Mutex<Option<Running>>,
-    lives: AtomicU64,
+    starts: AtomicU64,
     exited: AtomicBool,
 }
 
-/// The running node, and the number of its process.
+/// A running node and its restart count.
 #[derive(Clone)]
 pub(super) struct Running {
     pub(super) node: Node,
@@ -84,11 +84,11 @@ pub(super) struct MachineParts {
     pub(super) node_id: NodeId,
     pub(super) cluster_id: ClusterId,
     pub(super) initial_members: Vec<Member>,
-    pub(super) folder: DataDir,
+    pub(super) dir: DataDir,
     pub(super) clock: SkewedClock,
     pub(super) streams: Streams,
     pub(super) trace: Trace,
-    pub(super) repeats: MessageRepeats,
+    pub(super) duplication: MessageDuplication,
     pub(super) violation: FirstViolation,
     pub(super) recorder: Recorder,
     pub(super) settings: Settings,
@@ -111,32 +111,32 @@ impl Machine {
             node_id: parts.node_id,
             cluster_id: parts.cluster_id,
             initial_members: parts.initial_members,
-            folder: parts.folder,
+            dir: parts.dir,
             clock: parts.clock,
             streams: parts.streams,
             trace: parts.trace,
-            repeats: parts.repeats,
+            duplication: parts.duplication,
             violation: parts.violation,
             recorder: parts.recorder,
             settings: parts.settings,
             seed: parts.seed,
             space: Mutex::default(),
             running: Mutex::default(),
-            lives: AtomicU64::new(0),
+            starts: AtomicU64::new(0),
             exited: AtomicBool::new(false),
         }))
     }
 
-    /// Limits the disk space. Returns a number with which [`Machine::free_disk`] undoes it.
+    /// Limits the disk space. Returns an id for [`Machine::free_disk`].
     pub(super) fn limit_disk(&self, space: DiskSpace) -> u64 {
-        let number = self.space().begin(space);
+        let id = self.space().begin(space);
         self.update_disk_space();
-        number
+        id
     }
 
-    /// Undoes one call of [`Machine::limit_disk`].
-    pub(super) fn free_disk(&self, number: u64) {
-        self.space().end(number);
+    /// Undoes one call to [`Machine::limit_disk`].
+    pub(super) fn free_disk(&self, id: u64) {
+        self.space().end(id);
         self.update_disk_space();
     }
 
@@ -157,7 +157,7 @@ impl Machine {
         self.running_slot().clone()
     }
 
-    /// Returns whether the node has exited because of an error.
+    /// Returns true if the node has exited because of an error.
     pub(super) fn has_exited(&self) -> bool {
         self.exited.load(Ordering::Relaxed)
     }
@@ -168,9 +168,9 @@ impl Machine {
         self.exited.store(false, Ordering::Relaxed);
     }
 
-    /// Runs the node until its disk or its Raft fails.
+    /// Runs the node until its disk fails or Raft reports a fatal error.
     pub(super) async fn run(self) -> turmoil::Result {
-        let life = self.lives.fetch_add(1, Ordering::Relaxed);
+        let life = self.starts.fetch_add(1, Ordering::Relaxed);
         self.trace.note(format_args!("{} starts process {life}", self.name));
         let failed = match self.start(life).await {
             Ok(raft) => {
@@ -184,7 +184,7 @@ impl Machine {
                     },
                 }
             }
-            // A node that can't restart from its own disk violates a promise, unless the disk failed. Report it.
+            // A node must always be able to restart from a working disk, so this is a violation.
             Err(problem) if !self.disk.has_failed() => return Err(format!("starts: {}: {problem}", self.name).into()),
             Err(problem) => problem,
         };
@@ -199,7 +199,7 @@ impl Machine {
             ..HelloResponse::default()
         };
         let service = peer_service(hello, Arc::default());
-        let connections = network::listen(PEER_PORT).await.map_err(text)?;
+        let connections = network::listen(PEER_PORT).await.map_err(error_text)?;
         tokio::spawn({
             let service = service.clone();
             async move { peer::serve_connections(connections, service, std::future::pending()).await }
@@ -227,7 +227,7 @@ impl Machine {
         {
             match raft.initialize(&self.initial_members).await {
                 Ok(()) | Err(InitializeError::AlreadyInitialized | InitializeError::ShuttingDown) => {}
-                Err(error) => return Err(text(error)),
+                Err(error) => return Err(error_text(error)),
             }
         }
         *self.running_slot() = Some(Running { node, life });
@@ -237,7 +237,7 @@ impl Machine {
 
     async fn start_raft(&self) -> Result<RaftNode, String> {
         let log = self.disk.open();
-        let snapshots = SnapshotStore::open(&self.folder).map_err(text)?;
+        let snapshots = SnapshotStore::open(&self.dir).map_err(error_text)?;
         let covered = snapshots.latest().map(|latest| latest.index);
         if self.disk.purged_through() > covered {
             let purged = self.disk.purged_through();
@@ -248,7 +248,7 @@ impl Machine {
         let (connector, runtime) = (self.streams.connector(&self.name), Handle::current());
         RaftNode::start(self.identity(), self.settings, log, snapshots, connector, runtime)
             .await
-            .map_err(text)
+            .map_err(error_text)
     }
 
     fn identity(&self) -> Identity {
@@ -269,7 +269,7 @@ impl Machine {
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "it is used in map_err")]
-fn text(error: impl ToString) -> String {
+fn error_text(error: impl ToString) -> String {
     error.to_string()
 }
 
@@ -286,7 +286,7 @@ async fn serve_clients(node: Node) -> io::Result<()> {
                 .http2()
                 .timer(TokioTimer::new())
                 .max_concurrent_streams(STREAMS_MAX);
-            // The client handles a broken connection.
+            // Ignore connection errors; the client handles them.
             let _broken = builder.serve_connection(TokioIo::new(connection), service).await;
         });
     }

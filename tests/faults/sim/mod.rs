@@ -14,16 +14,16 @@
 //! 1. In some runs, the cluster forms while one member is unreachable.
 //! 2. In the *safety phase*, random faults overlap.
 //! 3. In some runs, messages are then delayed without any other fault.
-//! 4. In some runs, a *long phase* follows with one fault that lasts long enough to check the promises about long
+//! 4. In some runs, a *long phase* follows with one fault that lasts long enough to check the guarantees for long
 //!    faults.
 //! 5. In the *liveness phase*, at least a majority is healthy and must commit.
 //! 6. Finally everything is healed, the clients stop, and every node must answer a list of all instances.
 //!
-//! A violation that is found during the run ends it immediately. It is then the only result: the checkers can't be
-//! used, because the history lacks its end.
+//! A violation found during the run aborts it and is the only one reported, because the checkers can't run on an
+//! incomplete history.
 //!
-//! Each seed runs in a process of its own, because the hash maps, random numbers and clocks of the whole process are
-//! simulated (see `simulation.rs`).
+//! Each seed runs in its own process, because hash map keys, randomness and clocks are overridden process-wide (see
+//! `simulation.rs`).
 
 mod clock;
 mod committed_log;
@@ -63,32 +63,33 @@ use crate::{
 
 /// The number of hosts on which clients run.
 const CLIENT_HOSTS: usize = 3;
-/// The number of times that messages are delayed without any other fault, in runs that can delay them.
-const DELAYS: u32 = 3;
+/// The default number of rounds in the message delay phase, for runs with per-stream delays enabled.
+const DELAY_ROUNDS: u32 = 3;
 const PAUSE_AFTER_DELAY: Duration = Duration::from_millis(500);
-/// The durations of the long phase without a majority, and with an isolated minority. The checkers A1, A2 and W11
-/// ignore the first seconds of a fault and its end, so these must be long enough.
+/// The length of the long phase for quorum loss and for an isolated minority, respectively. Checkers A1, A2 and W11
+/// ignore the first seconds and the end of a fault, so shorter phases would leave nothing to check.
 const NO_MAJORITY_DURATION: Duration = Duration::from_secs(9);
 const ISOLATED_MINORITY_DURATION: Duration = Duration::from_secs(14);
 /// The pause before the long phase, so that earlier faults don't affect it.
 const PAUSE_BEFORE_LONG_PHASE: Duration = Duration::from_millis(500);
-/// The time within which a healthy majority must commit, for any seed. A campaign also checks how long most seeds take.
+/// The timeout for a healthy majority to commit. A campaign also checks the 99th percentile across seeds.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which the clients continue after the last fault.
+/// Clients keep running this long after the last fault.
 const TRAFFIC_AFTER_HEALING: Duration = Duration::from_millis(1_500);
-/// The same for runs that test a calm cluster. The checkers consider a cluster calm only some seconds after a fault.
-const CALM_DURATION: Duration = Duration::from_secs(7);
-/// The time within which the clients must stop.
+/// Replaces `TRAFFIC_AFTER_HEALING` in runs that test steady-state behaviour. It is longer because the checkers allow
+/// several seconds for recovery after a fault.
+const STEADY_STATE_DURATION: Duration = Duration::from_secs(7);
+/// The timeout for the clients to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time within which all nodes of a healed cluster must have applied the same index.
+/// The timeout for a healed cluster to converge on the same applied index.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time within which the final reads must be answered.
+/// The timeout for the final reads.
 const FINAL_READS_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// The parameters of a simulation.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// The seed of all random choices.
+    /// The seed for all random choices.
     pub(crate) seed: u64,
     /// The number of nodes.
     pub(crate) nodes: usize,
@@ -96,13 +97,12 @@ pub(crate) struct Plan {
     pub(crate) clients: usize,
     /// The length of the safety phase, in simulated time.
     pub(crate) safety: Duration,
-    /// The minimum number of times that messages are delayed without any other fault; 0 = chance decides whether they
-    /// are.
+    /// The minimum number of rounds in the message delay phase. If 0, the seed decides whether the phase runs.
     pub(crate) delays: u32,
-    /// The file for the lines of the trace, if they are wanted.
+    /// The file to write the trace to, if any.
     pub(crate) trace: Option<PathBuf>,
     /// The directory for the nodes' snapshots.
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
 }
 
 /// The result of a simulation.
@@ -117,15 +117,15 @@ pub(crate) struct Outcome {
     pub(crate) events: u64,
     /// The simulated time.
     pub(crate) simulated: Duration,
-    /// The number of committed log records.
+    /// The number of committed log entries.
     pub(crate) committed: u64,
-    /// The number of leaderships.
+    /// The number of elections won.
     pub(crate) leaders: u64,
-    /// The number of snapshots that a node sent to another.
+    /// The number of snapshot transfers between nodes.
     pub(crate) snapshots_sent: u64,
-    /// The number of syncs of all disks.
+    /// The total number of disk syncs.
     pub(crate) syncs: u64,
-    /// The time that a healthy majority needed to commit a command after the faults.
+    /// The time it took a healthy majority to commit a command after the faults.
     pub(crate) recovered: Option<Duration>,
 }
 
@@ -147,7 +147,7 @@ impl Outcome {
             aborted: self.problem.is_some(),
             ..Report::default()
         };
-        // Include the kinds that didn't occur, so that a campaign notices if no seed has them.
+        // Report a zero count for unused fault kinds, so that a campaign can detect kinds that no seed covered.
         for kind in FaultKind::ALL.iter().map(|kind| kind.name()).chain([LATE_MEMBER]) {
             report.faults.entry(kind.to_owned()).or_default();
         }
@@ -177,7 +177,7 @@ impl Outcome {
 /// Runs a simulation.
 ///
 /// # Errors
-/// The simulation couldn't be set up. This says nothing about the simulated cluster.
+/// The simulation couldn't be set up. This is a harness failure, not a violation.
 pub(crate) fn simulate(plan: &Plan) -> Result<Outcome, String> {
     let trace = match &plan.trace {
         Some(path) => Trace::to_file(path).map_err(|error| error.to_string())?,
@@ -196,9 +196,9 @@ pub(crate) fn simulate(plan: &Plan) -> Result<Outcome, String> {
         },
         || u64::try_from(turmoil::sim_elapsed()?.as_nanos()).ok(),
     );
-    // Put the random keys of the hash maps into the trace. It then shows if two runs of a seed have different ones.
+    // Include the hash map keys in the trace, to detect if they differ between runs of the same seed.
     trace.note(format_args!("keys {:016x}", RandomState::new().hash_one(plan.seed)));
-    let mut world = World::new(plan, &plan.folder, trace.clone(), &recorder)?;
+    let mut world = World::new(plan, &plan.dir, trace.clone(), &recorder)?;
     let mut nemesis = Nemesis::new(&mut world, recorder.clone());
     if plan.delays > 0 {
         world.streams.make_delayable();
@@ -209,11 +209,11 @@ pub(crate) fn simulate(plan: &Plan) -> Result<Outcome, String> {
     committed_log::dump(&world.machines, &recorder);
     let (simulated, committed, leaders) = (world.now(), world.invariants.highest, world.invariants.leaders);
     let syncs = world.machines.iter().map(|machine| machine.disk.syncs()).sum();
-    let snapshots_sent = world.repeats.snapshots_sent();
+    let snapshots_sent = world.duplication.snapshots_sent();
     if problem.is_none() {
         (0..world.machines.len()).for_each(|at| world.crash(at, Crash::Process));
     }
-    // Dropping the clients records the calls in progress as unknown.
+    // Dropping the clients records their in-flight calls as unknown.
     drop(world);
     let history = recorder.finish().map_err(|error| error.to_string())?;
     let (trace, events) = trace.hash_and_count();
@@ -240,7 +240,7 @@ fn run(
 ) -> Result<(), String> {
     let stop = CancellationToken::new();
     start_clients(plan, world, recorder, &stop);
-    if world.chance(1, 8) {
+    if world.random_ratio(1, 8) {
         form_without_a_member(world, nemesis)?;
     }
     while world.now() < plan.safety {
@@ -250,7 +250,7 @@ fn run(
 
     nemesis.heal(world);
     if world.streams.delays().is_some() {
-        for _ in 0..plan.delays.max(DELAYS) {
+        for _ in 0..plan.delays.max(DELAY_ROUNDS) {
             let until = world.now() + nemesis.delay_messages(world) + PAUSE_AFTER_DELAY;
             while world.now() < until {
                 nemesis.update(world);
@@ -258,33 +258,33 @@ fn run(
             }
         }
     }
-    // The checkers judge the long fault separately, so let the effects of earlier faults end first.
+    // The checkers evaluate the long fault in isolation, so let the cluster recover from earlier faults first.
     run_for(world, PAUSE_BEFORE_LONG_PHASE)?;
-    let long = if world.chance(1, 5) {
+    let long_phase = if world.random_ratio(1, 5) {
         nemesis.remove_majority(world);
         NO_MAJORITY_DURATION
-    } else if world.chance(1, 4) {
+    } else if world.random_ratio(1, 4) {
         nemesis.isolate_minority(world);
         ISOLATED_MINORITY_DURATION
     } else {
         Duration::ZERO
     };
-    run_for_with_faults(world, nemesis, long)?;
+    run_for_with_faults(world, nemesis, long_phase)?;
 
     nemesis.heal(world);
-    let faulty = if world.chance(1, 2) {
+    let faulty = if world.random_ratio(1, 2) {
         nemesis.fault_minority(world)
     } else {
         Vec::new()
     };
     *recovered = Some(wait_for_commit(world, nemesis, &faulty)?);
     nemesis.heal(world);
-    let calm = if world.chance(1, 3) {
-        CALM_DURATION
+    let cooldown = if world.random_ratio(1, 3) {
+        STEADY_STATE_DURATION
     } else {
         TRAFFIC_AFTER_HEALING
     };
-    run_for(world, calm)?;
+    run_for(world, cooldown)?;
 
     stop.cancel();
     let until = world.now() + STOP_TIMEOUT;
@@ -378,15 +378,14 @@ fn options(plan: &Plan) -> traffic::Options {
     }
 }
 
-/// Waits until a node of the healthy majority has applied a client's command that no log contained before. Returns how
-/// long that took.
+/// Waits until a healthy node applies a client command appended after this call began. Returns the elapsed time.
 fn wait_for_commit(world: &mut World, nemesis: &mut Nemesis, faulty: &[usize]) -> Result<Duration, String> {
     let (started_at, before) = (world.now(), world.last_index());
     loop {
         nemesis.note_restored_majority(world);
         world.step()?;
         let elapsed = world.now() - started_at;
-        if world.has_applied_a_command(before, faulty) {
+        if world.has_applied_command(before, faulty) {
             return Ok(elapsed);
         }
         if elapsed > COMMIT_TIMEOUT {
@@ -400,7 +399,7 @@ fn wait_for_commit(world: &mut World, nemesis: &mut Nemesis, faulty: &[usize]) -
     }
 }
 
-/// Waits until all nodes have applied the same index, when everything is healthy and no client writes.
+/// Waits until all nodes have the same applied index. The cluster must be healed and the clients stopped.
 fn wait_until_settled(world: &mut World) -> Result<(), String> {
     let until = world.now() + SETTLE_TIMEOUT;
     while !world.is_settled() {
@@ -419,9 +418,11 @@ fn wait_until_settled(world: &mut World) -> Result<(), String> {
 fn final_reads(plan: &Plan, world: &mut World, recorder: &Recorder) -> Result<(), String> {
     let (target, options, recorder) = (target(plan, world, "last"), options(plan), recorder.clone());
     world.sim.client("last", async move {
-        let silent = traffic::final_reads(target.clone(), options, recorder.clone()).await;
-        if !silent.is_empty() {
-            return Err(format!("A1: {silent:?} didn't answer a linearizable list after all faults had ended").into());
+        let unresponsive = traffic::final_reads(target.clone(), options, recorder.clone()).await;
+        if !unresponsive.is_empty() {
+            return Err(
+                format!("A1: {unresponsive:?} didn't answer a linearizable list after all faults had ended").into(),
+            );
         }
         for (node, uri) in &target.nodes {
             let endpoint = uri.to_string().parse::<roster_client::Endpoint>()?;

@@ -1,6 +1,6 @@
-//! Injects faults into the simulated cluster, several at a time, by a schedule that is derived from the seed.
+//! Injects overlapping faults into the simulated cluster, on a schedule derived from the seed.
 //!
-//! Each seed uses only some kinds of faults, frequently or rarely. Different seeds therefore explore different
+//! Each seed picks its own subset of fault kinds and its own fault rate, so that different seeds explore different
 //! situations.
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::{
 /// The kind of fault that makes a member unreachable while the cluster forms.
 pub(super) const LATE_MEMBER: &str = "late_member";
 /// The maximum number of simultaneous faults.
-const AT_ONCE_MAX: usize = 3;
+const CONCURRENT_FAULTS_MAX: usize = 3;
 
 struct Active {
     fault: Fault,
@@ -30,7 +30,7 @@ struct Active {
 }
 
 /// An injected fault: the names of the nodes that it hit, how to undo it, and details for the history.
-type Done = (Vec<String>, Undo, String);
+type Injection = (Vec<String>, Undo, String);
 
 /// Schedules the faults of a simulation.
 pub(super) struct Nemesis {
@@ -48,8 +48,8 @@ impl Nemesis {
         let count = world.rng.random_range(4..=FaultKind::ALL.len());
         let mut kinds: Vec<FaultKind> = FaultKind::ALL.choose_multiple(&mut world.rng, count).copied().collect();
         kinds.sort_unstable();
-        // Streams that can be delayed one by one make the simulation slower.
-        if world.chance(1, 2) {
+        // Per-stream delays slow down the simulation, so enable them for only half of the seeds.
+        if world.random_ratio(1, 2) {
             world.streams.make_delayable();
         } else {
             kinds.retain(|kind| !kind.delays_streams());
@@ -64,9 +64,10 @@ impl Nemesis {
         }
     }
 
-    /// Delays old messages or single streams between nodes, without any other fault. Returns the duration of the delay.
+    /// Injects a straggler or stream delay fault between nodes, and returns its duration. Meant to run with no other
+    /// faults active.
     pub(super) fn delay_messages(&mut self, world: &mut World) -> Duration {
-        let kind = if world.chance(1, 2) {
+        let kind = if world.random_ratio(1, 2) {
             FaultKind::Stragglers
         } else {
             FaultKind::DelayStreams
@@ -75,28 +76,28 @@ impl Nemesis {
         stragglers::DURATION
     }
 
-    /// Ends faults that are over, and takes the next steps of those that have several. Call this before each step.
+    /// Advances multi-stage faults and reverts expired ones. Call this before each simulation step.
     pub(super) fn update(&mut self, world: &mut World) {
         let now = world.now();
         self.active.iter_mut().for_each(|active| active.undo.advance(now));
-        let (over, still) = std::mem::take(&mut self.active)
+        let (expired, ongoing) = std::mem::take(&mut self.active)
             .into_iter()
             .partition(|active| active.until <= now);
-        self.active = still;
-        let over: Vec<Active> = over;
-        for active in over {
+        self.active = ongoing;
+        let expired: Vec<Active> = expired;
+        for active in expired {
             self.end(world, active);
         }
         // The world restarts nodes whose disk has failed, which may restore a majority.
         self.note_restored_majority(world);
     }
 
-    /// Does the same as [`Nemesis::update`], and injects new faults.
+    /// Calls [`Nemesis::update`], then injects a new fault if one is due.
     pub(super) fn update_and_inject(&mut self, world: &mut World) {
         self.update(world);
         let now = world.now();
         if now >= self.next {
-            if self.active.len() < AT_ONCE_MAX
+            if self.active.len() < CONCURRENT_FAULTS_MAX
                 && let Some(kind) = self.fault_kinds.choose(&mut world.rng).copied()
             {
                 let duration = Duration::from_millis(world.rng.random_range(50..=self.duration_max_ms));
@@ -117,33 +118,33 @@ impl Nemesis {
         for active in std::mem::take(&mut self.active) {
             self.end(world, active);
         }
-        for at in 0..world.machines.len() {
-            world.start(at);
+        for node in 0..world.machines.len() {
+            world.start(node);
         }
     }
 
     /// Isolates a member before the cluster has formed. The first member is never chosen, because it bootstraps the
     /// cluster.
     pub(super) fn isolate_member(&mut self, world: &mut World) -> usize {
-        let at = world.rng.random_range(1..world.machines.len());
-        let others: Vec<usize> = (0..world.machines.len()).filter(|other| *other != at).collect();
-        let undo = cut(world, links_between(world, &[at], &others));
-        let names = vec![world.name(at)];
-        let done = (names, undo, "while the cluster forms".to_owned());
-        self.note(world, None, LATE_MEMBER, done, Duration::MAX);
-        at
+        let node = world.rng.random_range(1..world.machines.len());
+        let others: Vec<usize> = (0..world.machines.len()).filter(|other| *other != node).collect();
+        let undo = cut(world, links_between(world, &[node], &others));
+        let names = vec![world.name(node)];
+        let injection = (names, undo, "while the cluster forms".to_owned());
+        self.note(world, None, LATE_MEMBER, injection, Duration::MAX);
+        node
     }
 
-    /// Kills so many other members that the late member's vote is needed, and reconnects it. Returns the killed
-    /// members.
+    /// Kills enough members that a quorum needs the late member's vote, then reconnects the late member. Returns the
+    /// killed members.
     pub(super) fn require_late_member(&mut self, world: &mut World, member: usize) -> Vec<usize> {
         let leader = world.leader();
-        let mut killed: Vec<usize> = (0..world.machines.len()).filter(|at| *at != member).collect();
+        let mut killed: Vec<usize> = (0..world.machines.len()).filter(|node| *node != member).collect();
         // Kill the leader first, so that a new one must be elected.
-        killed.sort_by_key(|at| Some(*at) != leader);
+        killed.sort_by_key(|node| Some(*node) != leader);
         killed.truncate(world.machines.len() - world.majority());
         let undo = crash(world, killed.clone(), Crash::Process);
-        let names = killed.iter().map(|at| world.name(*at)).collect();
+        let names = killed.iter().map(|node| world.name(*node)).collect();
         self.note(
             world,
             leader,
@@ -152,32 +153,32 @@ impl Nemesis {
             Duration::MAX,
         );
         let late = self.active.iter().position(|active| active.fault.kind == LATE_MEMBER);
-        if let Some(late) = late.map(|at| self.active.remove(at)) {
+        if let Some(late) = late.map(|position| self.active.remove(position)) {
             self.end(world, late);
         }
         killed
     }
 
-    /// Injects faults into a minority, until the next [`Nemesis::heal`]. Returns its nodes.
+    /// Injects faults into a minority of nodes until the next [`Nemesis::heal`]. Returns the affected nodes.
     pub(super) fn fault_minority(&mut self, world: &mut World) -> Vec<usize> {
         let count = world.machines.len() - world.majority();
         let faulty = world.random_nodes(count);
-        for &at in &faulty {
+        for &node in &faulty {
             let leader = world.leader();
-            let name = world.name(at);
+            let name = world.name(node);
             let others: Vec<String> = (0..world.machines.len())
-                .filter(|o| *o != at)
+                .filter(|o| *o != node)
                 .map(|o| world.name(o))
                 .collect();
             let inbound: Vec<_> = others.iter().map(|other| (other.clone(), name.clone())).collect();
             let outbound: Vec<_> = others.iter().map(|other| (name.clone(), other.clone())).collect();
             let (kind, undo) = match world.rng.random_range(0..7) {
-                0 => ("kill", crash(world, vec![at], Crash::Process)),
-                1 => ("power_cut", crash(world, vec![at], Crash::Power)),
+                0 => ("kill", crash(world, vec![node], Crash::Process)),
+                1 => ("power_cut", crash(world, vec![node], Crash::Power)),
                 2 => ("one_way", cut(world, inbound)),
                 3 => ("one_way", cut(world, outbound)),
                 4 => ("partition", cut(world, inbound.into_iter().chain(outbound).collect())),
-                5 => ("disk_frozen", freeze(world, at)),
+                5 => ("disk_frozen", freeze(world, node)),
                 _ => ("hold", hold(world, outbound)),
             };
             self.note(
@@ -191,25 +192,27 @@ impl Nemesis {
         faulty
     }
 
-    /// Leaves no majority until the next [`Nemesis::heal`]. It never freezes disks, because such nodes can still answer
-    /// reads.
+    /// Breaks quorum until the next [`Nemesis::heal`]. Doesn't use frozen disks, because a node with a frozen disk can
+    /// still serve reads.
     pub(super) fn remove_majority(&mut self, world: &mut World) {
         let leader = world.leader();
-        let (kind, hit, undo) = if world.chance(1, 2) {
+        let (kind, hit, undo) = if world.random_ratio(1, 2) {
             let hit = world.random_nodes(world.majority());
-            let how = if world.chance(1, 2) {
+            let crash_kind = if world.random_ratio(1, 2) {
                 Crash::Process
             } else {
                 Crash::Power
             };
-            (kind_of(how), hit.clone(), crash(world, hit, how))
+            (kind_of(crash_kind), hit.clone(), crash(world, hit, crash_kind))
         } else {
             let all: Vec<usize> = (0..world.machines.len()).collect();
-            let each = all.iter().flat_map(|at| links_between(world, &[*at], &all[at + 1..]));
+            let each = all
+                .iter()
+                .flat_map(|node| links_between(world, &[*node], &all[node + 1..]));
             let links = each.collect();
             ("partition", all, cut(world, links))
         };
-        let names = hit.iter().map(|at| world.name(*at)).collect();
+        let names = hit.iter().map(|node| world.name(*node)).collect();
         self.note(
             world,
             leader,
@@ -224,10 +227,10 @@ impl Nemesis {
         let leader = world.leader();
         let count = world.rng.random_range(1..=world.machines.len() - world.majority());
         let side = world.random_nodes(count);
-        let others: Vec<usize> = (0..world.machines.len()).filter(|at| !side.contains(at)).collect();
+        let others: Vec<usize> = (0..world.machines.len()).filter(|node| !side.contains(node)).collect();
         let links = links_between(world, &side, &others);
         let undo = cut(world, links);
-        let names = side.iter().map(|at| world.name(*at)).collect();
+        let names = side.iter().map(|node| world.name(*node)).collect();
         self.note(
             world,
             leader,
@@ -252,7 +255,7 @@ impl Nemesis {
         let Some((hit, undo, details)) = kind.inject(world) else {
             return;
         };
-        let names = hit.iter().map(|at| world.name(*at)).collect();
+        let names = hit.iter().map(|node| world.name(*node)).collect();
         let duration = match kind {
             _ if kind.is_instant() => Duration::ZERO,
             FaultKind::Stragglers => stragglers::DURATION,
@@ -262,9 +265,9 @@ impl Nemesis {
         self.note(world, leader, kind.name(), (names, undo, details), until);
     }
 
-    /// Adds an injected fault. `leader` is the node that led before it.
-    fn note(&mut self, world: &World, leader: Option<usize>, kind: &str, done: Done, until: Duration) {
-        let (nodes, undo, details) = done;
+    /// Starts tracking an injected fault. `leader` is the leader just before the injection.
+    fn note(&mut self, world: &World, leader: Option<usize>, kind: &str, injection: Injection, until: Duration) {
+        let (nodes, undo, details) = injection;
         let core = world.largest_connected_group();
         let no_core = core.len() < world.majority();
         let hit_leader =
@@ -292,7 +295,8 @@ impl Nemesis {
         self.note_restored_majority(world);
     }
 
-    /// Notices when there is a majority again during a fault. From then on, the fault is recorded as another one.
+    /// If a majority is available again, splits each active fault that had lost it into a finished outage and a
+    /// remainder with `majority_left` set.
     pub(super) fn note_restored_majority(&mut self, world: &World) {
         if !world.majority_left() {
             return;

@@ -1,4 +1,4 @@
-//! The simulated network: streams that can be broken or delayed one by one, and links that can be cut, held or slow.
+//! The simulated network. Individual streams can be broken or delayed, and whole links can be cut, held or slowed down.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,13 +19,13 @@ use turmoil::net::{TcpListener, TcpStream};
 use super::world::LATENCY_MAX;
 use crate::{flow::copy_bidirectional, links, overlapping::Overlapping};
 
-/// A directed link between two hosts: for streams, from the host that opened them; for faults, from the sender.
+/// A directed link `(from, to)`. For streams, `from` is the host that connected; for faults, it is the sender.
 type Link = (String, String);
 
-/// The number of bytes that a delayable stream buffers before its writer must wait.
-const CARRIED_BYTES: usize = 1 << 20;
-/// The time that a machine takes to refuse a connection to a port on which nothing listens.
-const REFUSED_AFTER: Duration = Duration::from_millis(2);
+/// The buffer size of a delayable stream. Writes block when the buffer is full.
+const BUFFER_BYTES: usize = 1 << 20;
+/// The latency of a "connection refused" error.
+const REFUSAL_LATENCY: Duration = Duration::from_millis(2);
 
 /// The open streams of each link, and the hosts that refuse new ones.
 #[derive(Clone, Debug, Default)]
@@ -36,13 +36,13 @@ struct Links {
     open: BTreeMap<Link, CancellationToken>,
     /// Hosts that refuse connections because no node runs on them.
     refusing: BTreeSet<String>,
-    /// Links on which no message arrives.
+    /// Links that drop all messages.
     cut: BTreeSet<Link>,
-    /// The state of streams that can be delayed one by one. `None`: they can't be, which makes the simulation faster.
+    /// Per-stream delay state, or `None` if per-stream delays are disabled to speed up the simulation.
     delays: Option<Delays>,
 }
 
-/// The streams between hosts that can be delayed one by one.
+/// Controls the delays of individual streams.
 pub(super) type Delays = links::Links<String>;
 
 impl Streams {
@@ -55,11 +55,11 @@ impl Streams {
                 let to = uri.host().unwrap_or_default().to_owned();
                 let port = uri.port_u16().unwrap_or_default();
                 if streams.lock().refusing.contains(&to) {
-                    tokio::time::sleep(REFUSED_AFTER).await;
+                    tokio::time::sleep(REFUSAL_LATENCY).await;
                     return Err(io::ErrorKind::ConnectionRefused.into());
                 }
-                // turmoil's reply to a new stream ignores cuts, so a host that receives nothing could still open
-                // streams.
+                // turmoil completes the handshake even if the return path is cut. Hang instead, as a real connection
+                // attempt would.
                 if streams.lock().cut.contains(&link(&to, &from)) {
                     return std::future::pending().await;
                 }
@@ -81,12 +81,12 @@ impl Streams {
         })
     }
 
-    /// Makes all streams that are opened from now on delayable.
+    /// Enables per-stream delays for streams opened from now on.
     pub(super) fn make_delayable(&self) {
         self.lock().delays.get_or_insert_default();
     }
 
-    /// Returns the delayable streams, if streams can be delayed.
+    /// Returns the per-stream delay state, if enabled.
     pub(super) fn delays(&self) -> Option<Delays> {
         self.lock().delays.clone()
     }
@@ -100,8 +100,8 @@ impl Streams {
         }
     }
 
-    /// Sets whether a host refuses connections, like a machine on which no node runs. Connections to a host that is
-    /// down but doesn't refuse them hang.
+    /// Controls whether connections to a host are refused, as when the machine is up but the node isn't running.
+    /// Without this, connections to a crashed host hang.
     pub(super) fn set_refusing(&self, host: &str, refusing: bool) {
         let mut links = self.lock();
         if refusing {
@@ -133,16 +133,16 @@ impl Streams {
     }
 }
 
-/// Copies the bytes of a stream through a [`Flow`](crate::flow::Flow), which may delay them. They arrive even if the
-/// caller has given up meanwhile, like bytes that a real network has accepted.
+/// Routes a stream through a [`Flow`](crate::flow::Flow) that can delay it. As on a real network, bytes in flight are
+/// delivered even if the sender has given up.
 fn delayable(delays: &Delays, from: &String, to: &String, stream: TcpStream) -> DuplexStream {
-    let (near, far) = tokio::io::duplex(CARRIED_BYTES);
-    let (there, back) = delays.open(from, to);
+    let (near, far) = tokio::io::duplex(BUFFER_BYTES);
+    let (forward, back) = delays.open(from, to);
     tokio::spawn(async move {
         let (mut near_read, mut near_write) = tokio::io::split(far);
         let (mut far_read, mut far_write) = stream.into_split();
         copy_bidirectional(
-            (&mut near_read, &mut far_write, there),
+            (&mut near_read, &mut far_write, forward),
             (&mut far_read, &mut near_write, back),
         )
         .await
@@ -155,14 +155,14 @@ trait ReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> ReadWrite for S {}
 
-/// A stream that fails as soon as it is broken.
+/// A stream that fault injection can reset.
 struct BreakableStream {
     stream: Box<dyn ReadWrite>,
     broken: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 impl BreakableStream {
-    /// Returns an error if the stream is broken. Otherwise it wakes the task when that happens.
+    /// Returns an error if the stream is broken. Otherwise registers the task to be woken when it breaks.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.broken.as_mut().poll(cx) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionReset.into()),
@@ -172,9 +172,9 @@ impl BreakableStream {
 }
 
 impl AsyncRead for BreakableStream {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
-        Pin::new(&mut self.stream).poll_read(cx, into)
+        Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
@@ -203,8 +203,8 @@ impl Connected for Accepted {
 }
 
 impl AsyncRead for Accepted {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, into)
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, buf)
     }
 }
 
@@ -234,7 +234,8 @@ pub(super) async fn listen(port: u16) -> io::Result<impl Stream<Item = io::Resul
     }))
 }
 
-/// The links that are cut, held or slow. Faults may overlap: a link is healthy again when the last one has ended.
+/// Tracks which links are cut, held or slow. Faults may overlap, and a link recovers only when all its faults have
+/// ended.
 #[derive(Debug)]
 pub(super) struct LinkFaults {
     streams: Streams,
@@ -247,7 +248,7 @@ pub(super) struct LinkFaults {
 pub(super) type DelayId = (String, String, u64);
 
 impl LinkFaults {
-    /// Creates the state in which all links are healthy.
+    /// Starts with all links healthy.
     pub(super) fn new(streams: Streams) -> Self {
         Self {
             streams,
@@ -293,7 +294,7 @@ impl LinkFaults {
         }
     }
 
-    /// Undoes one hold. The held messages arrive.
+    /// Undoes one hold. Held messages are delivered once no hold remains.
     pub(super) fn release(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str) {
         let count = self.holds.entry(pair(a, b)).or_default();
         *count = count.saturating_sub(1);
@@ -303,21 +304,21 @@ impl LinkFaults {
     }
 
     /// Sets the maximum latency of messages between two hosts.
-    pub(super) fn delay(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str, late: Duration) -> DelayId {
-        let number = self.delays.entry(pair(a, b)).or_default().begin(late);
-        sim.set_link_max_message_latency(a, b, late);
-        (a.to_owned(), b.to_owned(), number)
+    pub(super) fn delay(&mut self, sim: &turmoil::Sim<'_>, a: &str, b: &str, latency: Duration) -> DelayId {
+        let id = self.delays.entry(pair(a, b)).or_default().begin(latency);
+        sim.set_link_max_message_latency(a, b, latency);
+        (a.to_owned(), b.to_owned(), id)
     }
 
     /// Undoes one delay.
-    pub(super) fn end_delay(&mut self, sim: &turmoil::Sim<'_>, (a, b, number): &DelayId) {
+    pub(super) fn end_delay(&mut self, sim: &turmoil::Sim<'_>, (a, b, id): &DelayId) {
         let delays = self.delays.entry(pair(a, b)).or_default();
-        delays.end(*number);
-        let late = delays.current().copied().unwrap_or(LATENCY_MAX);
-        sim.set_link_max_message_latency(a.as_str(), b.as_str(), late);
+        delays.end(*id);
+        let latency = delays.current().copied().unwrap_or(LATENCY_MAX);
+        sim.set_link_max_message_latency(a.as_str(), b.as_str(), latency);
     }
 
-    /// Returns whether messages arrive in this direction.
+    /// Returns true if messages arrive in this direction.
     pub(super) fn is_open(&self, from: &str, to: &str) -> bool {
         !self.is_cut(from, to) && !self.is_held(from, to)
     }

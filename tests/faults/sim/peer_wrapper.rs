@@ -1,5 +1,5 @@
-//! A wrapper around Raft's side of the peer port. It adds every message to the trace, delivers some messages a second
-//! time, even after their stream has ended, and checks that a node has synced what it acknowledges.
+//! Wraps a node's Raft RPC handlers to trace every message, inject duplicates, and check that the node syncs data
+//! before acknowledging it. A duplicate may arrive after the original stream has closed.
 
 use std::{
     sync::{
@@ -34,50 +34,47 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The maximum delay of a repeated message.
-const LATE_MAX_MS: u64 = 2_000;
+/// The maximum delay before a duplicate is delivered.
+const DUPLICATE_DELAY_MAX_MS: u64 = 2_000;
 
-/// The rate at which messages are repeated, and the number of snapshots sent.
+/// The cluster-wide message duplication rate. Also counts snapshot transfers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct MessageRepeats(Arc<Counted>);
+pub(super) struct MessageDuplication(Arc<Shared>);
 
 #[derive(Debug, Default)]
-struct Counted {
-    repeats_per_million: Mutex<Overlapping<u64>>,
+struct Shared {
+    rates_per_million: Mutex<Overlapping<u64>>,
     snapshots: AtomicU64,
 }
 
-impl MessageRepeats {
-    /// Sets how many of a million messages are repeated. Returns a number with which [`MessageRepeats::end_twice`] undoes it.
-    pub(super) fn begin_repeating(&self, per_million: u64) -> u64 {
-        self.repeat_rates().begin(per_million)
+impl MessageDuplication {
+    /// Starts duplicating messages at the given rate. Returns an id for [`Self::end_duplicating`].
+    pub(super) fn begin_duplicating(&self, per_million: u64) -> u64 {
+        self.rates().begin(per_million)
     }
 
-    /// Undoes one call of [`MessageRepeats::begin_twice`].
-    pub(super) fn end_repeating(&self, number: u64) {
-        self.repeat_rates().end(number);
+    /// Undoes one call to [`Self::begin_duplicating`].
+    pub(super) fn end_duplicating(&self, id: u64) {
+        self.rates().end(id);
     }
 
-    fn repeat_rates(&self) -> MutexGuard<'_, Overlapping<u64>> {
-        self.0
-            .repeats_per_million
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+    fn rates(&self) -> MutexGuard<'_, Overlapping<u64>> {
+        self.0.rates_per_million.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the number of snapshots that nodes began to send to each other.
+    /// Returns the number of snapshot transfers started.
     pub(super) fn snapshots_sent(&self) -> u64 {
         self.0.snapshots.load(Ordering::Relaxed)
     }
 }
 
-/// The wrapper for one process lifetime of one node.
+/// Wraps one node's Raft RPC handlers. Recreated on every restart.
 #[derive(Clone)]
 pub(super) struct PeerWrapper {
     name: Arc<str>,
     raft: Raft,
     trace: Trace,
-    repeats: MessageRepeats,
+    duplication: MessageDuplication,
     disk: Disk,
     violation: FirstViolation,
     recorder: Recorder,
@@ -109,7 +106,7 @@ impl PeerWrapper {
             name: machine.name.as_str().into(),
             raft,
             trace: machine.trace.clone(),
-            repeats: machine.repeats.clone(),
+            duplication: machine.duplication.clone(),
             disk: machine.disk.clone(),
             violation: machine.violation.clone(),
             recorder: machine.recorder.clone(),
@@ -117,10 +114,10 @@ impl PeerWrapper {
         }
     }
 
-    fn note(&self, what: &str, from: NodeId, message: &impl Message) {
+    fn note(&self, kind: &str, from: NodeId, message: &impl Message) {
         let bytes = message.encode_to_vec();
         self.trace.note(format_args!(
-            "{} receives {what} from {from}: {:016x}",
+            "{} receives {kind} from {from}: {:016x}",
             self.name,
             digest(&bytes)
         ));
@@ -129,23 +126,23 @@ impl PeerWrapper {
     /// Checks that a vote was synced before it was granted.
     fn check_vote(&self, granted: Option<Vote>) {
         let key = |vote: Option<Vote>| vote.map(|vote| (vote.term, vote.node_id));
-        let kept = self.disk.durable_vote();
-        let elected = kept.is_some_and(|vote| vote.committed);
-        let (granted, kept) = (key(granted), key(kept));
-        let terms = (kept.map(|(term, _)| term), granted.map(|(term, _)| term));
-        // The disk may already contain something newer: a later term, or the leader that won this one.
-        let since = terms.0 > terms.1 || (terms.0 == terms.1 && elected);
-        if granted != kept && !since {
+        let durable = self.disk.durable_vote();
+        let elected = durable.is_some_and(|vote| vote.committed);
+        let (granted, durable) = (key(granted), key(durable));
+        let terms = (durable.map(|(term, _)| term), granted.map(|(term, _)| term));
+        // The vote on disk may already be newer: for a later term, or for the winner of this term.
+        let superseded = terms.0 > terms.1 || (terms.0 == terms.1 && elected);
+        if granted != durable && !superseded {
             self.report_violation(format!(
-                "D1: {} granted the vote {granted:?}, but its disk contains {kept:?}",
+                "D1: {} granted the vote {granted:?}, but its disk contains {durable:?}",
                 self.name
             ));
         }
     }
 
-    /// Checks that a record was synced before it was acknowledged to the leader of term `to`. The disk must contain
-    /// this very record, not another one with the same index.
-    fn check_append(&self, response: &Result<AppendResponse, Status>, to: u64) {
+    /// Checks that an entry was synced before it was acknowledged to the leader. The entry on disk must match in both
+    /// index and term.
+    fn check_append(&self, response: &Result<AppendResponse, Status>, leader_term: u64) {
         let Ok(AppendResponse {
             result: Some(append_response::Result::Matched(LogId { term, index, .. })),
             ..
@@ -153,27 +150,27 @@ impl PeerWrapper {
         else {
             return;
         };
-        let held = match self.disk.durable_record(*index) {
+        let on_disk = match self.disk.durable_record(*index) {
             DurableRecord::Record(bytes) => match LogRecord::decode(bytes.as_ref()) {
-                Ok(held) if held.term == *term => return,
-                Ok(held) => format!("a record of term {}", held.term),
-                Err(error) => format!("an invalid record ({error})"),
+                Ok(on_disk) if on_disk.term == *term => return,
+                Ok(on_disk) => format!("an entry of term {}", on_disk.term),
+                Err(error) => format!("an invalid entry ({error})"),
             },
             DurableRecord::Purged => return,
-            DurableRecord::Nothing => "no record".to_owned(),
+            DurableRecord::Nothing => "no entry".to_owned(),
         };
-        // The leader of a later term may have replaced the record before this response was sent.
-        let since = self.disk.term_in_view() > to;
-        if !since && !self.covers(*index) {
+        // A newer leader may have overwritten the entry before this response was sent.
+        let superseded = self.disk.term_in_view() > leader_term;
+        if !superseded && !self.covers(*index) {
             self.report_violation(format!(
-                "D1: {} acknowledged the record of term {term} at index {index} to the leader of term {to}, but its \
-                 disk contains {held} there",
+                "D1: {} acknowledged the entry of term {term} at index {index} to the leader of term {leader_term}, \
+                 but its disk contains {on_disk} there",
                 self.name
             ));
         }
     }
 
-    /// Returns whether an installed snapshot covers the index. The log may not be purged yet.
+    /// Returns true if an installed snapshot covers the index. The log may not be purged yet.
     fn covers(&self, index: u64) -> bool {
         self.raft
             .status()
@@ -181,7 +178,7 @@ impl PeerWrapper {
             .is_some_and(|covered| covered.0 >= index)
     }
 
-    /// Records that the node installed a snapshot. The checkers know that this kind of fault does no harm.
+    /// Records a snapshot installation as a pseudo-fault, which the checkers treat as harmless.
     fn note_installed(&self) {
         let now = self.recorder.now();
         self.recorder.record(Event::Fault(Fault {
@@ -201,24 +198,24 @@ impl PeerWrapper {
         self.violation.set(problem);
     }
 
-    /// Returns the delay after which to repeat a message; `None` = it isn't repeated.
-    fn repeat_delay(&self) -> Option<Duration> {
-        let per_million = self.repeats.repeat_rates().current().copied().unwrap_or(0);
+    /// Decides whether to duplicate a message, and if so returns the delay for the duplicate.
+    fn duplicate_delay(&self) -> Option<Duration> {
+        let per_million = self.duplication.rates().current().copied().unwrap_or(0);
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
-        let comes = per_million > 0 && rng.random_range(0..1_000_000) < per_million;
-        comes.then(|| Duration::from_millis(rng.random_range(0..LATE_MAX_MS)))
+        let duplicate = per_million > 0 && rng.random_range(0..1_000_000) < per_million;
+        duplicate.then(|| Duration::from_millis(rng.random_range(0..DUPLICATE_DELAY_MAX_MS)))
     }
 
-    /// Notes an append request, and may deliver it once more on a stream of its own.
+    /// Traces an append request, and may deliver a duplicate on a separate stream.
     fn note_append(&self, from: NodeId, request: &AppendRequest) {
         self.note("append", from, request);
-        if let Some(later) = self.repeat_delay() {
-            let (courier, request) = (self.clone(), request.clone());
+        if let Some(delay) = self.duplicate_delay() {
+            let (wrapper, request) = (self.clone(), request.clone());
             tokio::spawn(async move {
-                tokio::time::sleep(later).await;
-                courier.note("repeated append", from, &request);
-                let mut responses = courier.raft.append(from, stream::iter([Ok(request)]).boxed());
-                // Read the responses to the end, so that the request is processed.
+                tokio::time::sleep(delay).await;
+                wrapper.note("repeated append", from, &request);
+                let mut responses = wrapper.raft.append(from, stream::iter([Ok(request)]).boxed());
+                // Drain the responses so that the request is processed.
                 while responses.next().await.is_some() {}
             });
         }
@@ -228,40 +225,40 @@ impl PeerWrapper {
 impl Consensus for PeerWrapper {
     fn vote(&self, from: NodeId, request: VoteRequest) -> BoxFuture<'static, Result<VoteResponse, Status>> {
         self.note("vote", from, &request);
-        if let Some(later) = self.repeat_delay() {
-            let courier = self.clone();
+        if let Some(delay) = self.duplicate_delay() {
+            let wrapper = self.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(later).await;
-                courier.note("repeated vote", from, &request);
+                tokio::time::sleep(delay).await;
+                wrapper.note("repeated vote", from, &request);
                 // The candidate never sees this response.
-                let _unseen = courier.raft.vote(from, request).await;
+                let _response = wrapper.raft.vote(from, request).await;
             });
         }
-        let (courier, response) = (self.clone(), self.raft.vote(from, request));
+        let (wrapper, response) = (self.clone(), self.raft.vote(from, request));
         Box::pin(async move {
             let response = response.await?;
             if response.granted && !request.pre_vote {
-                courier.check_vote(request.vote);
+                wrapper.check_vote(request.vote);
             }
             Ok(response)
         })
     }
 
     fn append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
-        // A stream carries the requests of one leadership only.
-        let (courier, begun) = (self.clone(), Arc::<OnceLock<u64>>::default());
-        let term = Arc::clone(&begun);
+        // All requests on a stream have the same leader and term.
+        let (wrapper, stream_term) = (self.clone(), Arc::<OnceLock<u64>>::default());
+        let term = Arc::clone(&stream_term);
         let requests = requests.inspect(move |request| {
             if let Ok(request) = request {
                 term.get_or_init(|| request.vote.map_or(0, |vote| vote.term));
-                courier.note_append(from, request);
+                wrapper.note_append(from, request);
             }
         });
-        let courier = self.clone();
+        let wrapper = self.clone();
         let responses = self.raft.append(from, requests.boxed());
         let checked = responses.inspect(move |response| {
-            if let Some(term) = begun.get() {
-                courier.check_append(response, *term);
+            if let Some(term) = stream_term.get() {
+                wrapper.check_append(response, *term);
             }
         });
         checked.boxed()
@@ -272,17 +269,17 @@ impl Consensus for PeerWrapper {
         from: NodeId,
         chunks: MessageStream<SnapshotChunk>,
     ) -> BoxFuture<'static, Result<SnapshotResponse, Status>> {
-        self.repeats.0.snapshots.fetch_add(1, Ordering::Relaxed);
-        let courier = self.clone();
+        self.duplication.0.snapshots.fetch_add(1, Ordering::Relaxed);
+        let wrapper = self.clone();
         let chunks = chunks.inspect(move |chunk| {
             if let Ok(chunk) = chunk {
-                courier.note("snapshot", from, chunk);
+                wrapper.note("snapshot", from, chunk);
             }
         });
-        let (courier, response) = (self.clone(), self.raft.install_snapshot(from, chunks.boxed()));
+        let (wrapper, response) = (self.clone(), self.raft.install_snapshot(from, chunks.boxed()));
         Box::pin(async move {
             let response = response.await?;
-            courier.note_installed();
+            wrapper.note_installed();
             Ok(response)
         })
     }

@@ -9,45 +9,45 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// Collects the events of a simulation in the order in which they happen. Clones share it.
+/// Collects the events of a simulation in order. Clones share the same state.
 #[derive(Clone, Default)]
-pub(super) struct Trace(Arc<Mutex<Gathered>>);
+pub(super) struct Trace(Arc<Mutex<State>>);
 
 #[derive(Default)]
-struct Gathered {
+struct State {
     hash: DefaultHasher,
     count: u64,
-    /// The file for the events as text, which shows where two runs diverge.
+    /// An optional text log of the events, for finding where two runs diverge.
     file: Option<BufWriter<File>>,
 }
 
 impl Trace {
     /// Creates a trace that also writes the events to a file.
     pub(super) fn to_file(path: &Path) -> io::Result<Self> {
-        let gathered = Gathered {
+        let state = State {
             file: Some(BufWriter::new(File::create(path)?)),
-            ..Gathered::default()
+            ..State::default()
         };
-        Ok(Self(Arc::new(Mutex::new(gathered))))
+        Ok(Self(Arc::new(Mutex::new(state))))
     }
 
     /// Adds an event at the current simulated time.
-    pub(super) fn note(&self, what: impl fmt::Display) {
+    pub(super) fn note(&self, event: impl fmt::Display) {
         let at = turmoil::sim_elapsed().unwrap_or_default();
-        let line = format!("{} {what}", at.as_micros());
-        let mut gathered = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        line.hash(&mut gathered.hash);
-        gathered.count += 1;
-        if let Some(file) = &mut gathered.file {
-            // The file only helps people to debug a run, and they can see that it is truncated.
-            let _short = writeln!(file, "{line}");
+        let line = format!("{} {event}", at.as_micros());
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        line.hash(&mut state.hash);
+        state.count += 1;
+        if let Some(file) = &mut state.file {
+            // Ignore write errors: the file is only a debugging aid, and truncation is easy to spot.
+            let _written = writeln!(file, "{line}");
         }
     }
 
     /// Returns the hash and the number of events.
     pub(super) fn hash_and_count(&self) -> (u64, u64) {
-        let gathered = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        (gathered.hash.finish(), gathered.count)
+        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        (state.hash.finish(), state.count)
     }
 }
 

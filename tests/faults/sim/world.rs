@@ -18,7 +18,7 @@ use super::{
     invariants::InvariantChecker,
     member::{CLIENT_PORT, Machine, MachineParts, PEER_PORT},
     network::{LinkFaults, Streams},
-    peer_wrapper::{FirstViolation, MessageRepeats},
+    peer_wrapper::{FirstViolation, MessageDuplication},
     trace::Trace,
 };
 use crate::{
@@ -28,18 +28,18 @@ use crate::{
 
 /// The simulated time of one step.
 const TICK: Duration = Duration::from_millis(2);
-/// The maximum simulated time, which no run reaches.
+/// An upper bound on simulated time, far above the length of any run.
 const DURATION_MAX: Duration = Duration::from_secs(600);
 /// The minimum latency of a message.
 const LATENCY_MIN: Duration = Duration::from_millis(2);
 pub(super) const LATENCY_MAX: Duration = Duration::from_millis(8);
-/// The maximum number of segments of a stream that are in flight.
+/// The maximum number of in-flight segments per stream.
 const STREAM_CAPACITY: usize = 65_536;
 /// The number of steps between two checks of the invariants.
 const CHECK_INTERVAL_STEPS: u32 = 5;
 /// The number of steps between two samples of the nodes' state.
 const SAMPLE_INTERVAL_STEPS: u32 = 200;
-/// The time after which a node exits because its disk hasn't finished a write. `server` does the same.
+/// A node exits if a disk write hangs for this long, as it does in the real server.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The range of the nodes' snapshot thresholds. They are low, so that logs are purged and followers need snapshots.
 const SNAPSHOT_AFTER_BYTES: std::ops::Range<u64> = 1_000..20_000;
@@ -52,14 +52,14 @@ pub(super) struct World {
     pub(super) clients: Vec<String>,
     pub(super) link_faults: LinkFaults,
     pub(super) streams: Streams,
-    pub(super) repeats: MessageRepeats,
+    pub(super) duplication: MessageDuplication,
     violation: FirstViolation,
     pub(super) trace: Trace,
     pub(super) rng: StdRng,
     pub(super) invariants: InvariantChecker,
     /// The machines whose node isn't running.
     pub(super) down: BTreeSet<usize>,
-    /// The nodes that exited because of an error, with the times at which they restart.
+    /// Nodes that exited with an error, and their scheduled restart times.
     exited: Vec<(usize, Duration)>,
     recorder: Recorder,
     steps: u32,
@@ -67,7 +67,7 @@ pub(super) struct World {
 
 impl World {
     /// Creates a cluster whose nodes haven't started yet.
-    pub(super) fn new(plan: &Plan, folder: &Path, trace: Trace, recorder: &Recorder) -> Result<Self, String> {
+    pub(super) fn new(plan: &Plan, dir: &Path, trace: Trace, recorder: &Recorder) -> Result<Self, String> {
         let mut rng = StdRng::seed_from_u64(plan.seed);
         let mut sim = turmoil::Builder::new()
             .rng_seed(rng.random())
@@ -78,7 +78,11 @@ impl World {
             .tcp_capacity(STREAM_CAPACITY)
             .enable_random_order()
             .build();
-        let (streams, repeats, violation) = (Streams::default(), MessageRepeats::default(), FirstViolation::default());
+        let (streams, duplication, violation) = (
+            Streams::default(),
+            MessageDuplication::default(),
+            FirstViolation::default(),
+        );
         let initial_members: Vec<Member> = (1..=plan.nodes).map(member).collect();
         let kept_behind_snapshot = rng.random_range(5..200);
         // Keep a short history, so that some resumed watches find it compacted.
@@ -90,7 +94,7 @@ impl World {
         for member in &initial_members {
             let name = member.name.to_string();
             let machine = Machine::new(MachineParts {
-                folder: DataDir::open(&folder.join(&name)).map_err(|error| error.to_string())?,
+                dir: DataDir::open(&dir.join(&name)).map_err(|error| error.to_string())?,
                 name: name.clone(),
                 node_id: member.node_id,
                 cluster_id: ClusterId::new(plan.seed | 1 << 60).ok_or("invalid cluster id")?,
@@ -98,7 +102,7 @@ impl World {
                 clock: SkewedClock::new(Duration::from_millis(rng.random_range(0..100_000_000))),
                 streams: streams.clone(),
                 trace: trace.clone(),
-                repeats: repeats.clone(),
+                duplication: duplication.clone(),
                 violation: violation.clone(),
                 recorder: recorder.clone(),
                 settings: Settings {
@@ -120,7 +124,7 @@ impl World {
             clients: Vec::new(),
             link_faults: LinkFaults::new(streams.clone()),
             streams,
-            repeats,
+            duplication,
             violation,
             trace,
             rng,
@@ -131,17 +135,17 @@ impl World {
         })
     }
 
-    /// Returns the simulated time since the beginning.
+    /// Returns the elapsed simulated time.
     pub(super) fn now(&self) -> Duration {
         self.sim.elapsed()
     }
 
-    /// Simulates one step. Returns whether all clients have ended.
+    /// Simulates one step. Returns true if all clients have finished.
     ///
     /// # Errors
     /// An invariant is violated, or a node couldn't start.
     pub(super) fn step(&mut self) -> Result<bool, String> {
-        let ended = self.sim.step().map_err(|error| error.to_string())?;
+        let finished = self.sim.step().map_err(|error| error.to_string())?;
         self.steps += 1;
         if self.steps.is_multiple_of(CHECK_INTERVAL_STEPS) {
             self.invariants.check(&self.machines, self.now(), &self.trace)?;
@@ -153,70 +157,70 @@ impl World {
         if self.steps.is_multiple_of(SAMPLE_INTERVAL_STEPS) {
             committed_log::sample(&self.machines, self.now(), &self.recorder);
         }
-        Ok(ended)
+        Ok(finished)
     }
 
-    /// Kills nodes that exited or whose disk hangs, and restarts them after a while, as a supervisor does.
+    /// Acts as a process supervisor: tears down nodes that exited or whose disk hangs, and restarts them after a delay.
     fn restart_exited_nodes(&mut self) {
         let now = self.now();
-        for at in 0..self.machines.len() {
-            let machine = &self.machines[at];
+        for node in 0..self.machines.len() {
+            let machine = &self.machines[node];
             let hung = machine.disk.oldest_write_age(now) > DISK_TIMEOUT;
-            if !self.down.contains(&at) && (machine.has_exited() || hung) {
-                self.crash(at, Crash::Process);
-                let again = now + Duration::from_millis(self.rng.random_range(50..1_500));
-                self.exited.push((at, again));
+            if !self.down.contains(&node) && (machine.has_exited() || hung) {
+                self.crash(node, Crash::Process);
+                let restart_at = now + Duration::from_millis(self.rng.random_range(50..1_500));
+                self.exited.push((node, restart_at));
             }
         }
         let due: Vec<usize> = self
             .exited
             .iter()
-            .filter(|(_, again)| *again <= now)
-            .map(|(at, _)| *at)
+            .filter(|(_, restart_at)| *restart_at <= now)
+            .map(|(node, _)| *node)
             .collect();
-        self.exited.retain(|(_, again)| *again > now);
-        for at in due {
-            self.start(at);
+        self.exited.retain(|(_, restart_at)| *restart_at > now);
+        for node in due {
+            self.start(node);
         }
     }
 
     /// Crashes a node.
-    pub(super) fn crash(&mut self, at: usize, how: Crash) {
-        // A node that has already exited doesn't restart automatically any more.
-        self.exited.retain(|(other, _)| *other != at);
-        if self.down.insert(at) {
-            let machine = &self.machines[at];
+    pub(super) fn crash(&mut self, node: usize, crash_kind: Crash) {
+        // Cancel any pending automatic restart.
+        self.exited.retain(|(other, _)| *other != node);
+        if self.down.insert(node) {
+            let machine = &self.machines[node];
             machine.drop_node();
             self.sim.crash(machine.name.as_str());
             let now = self.sim.elapsed();
-            let is_written = machine.disk.crash(how, now);
-            self.streams.set_refusing(&machine.name, how == Crash::Process);
-            self.invariants.crashed(at, &machine.disk, is_written, now);
+            let old_writes_survive = machine.disk.crash(crash_kind, now);
+            self.streams.set_refusing(&machine.name, crash_kind == Crash::Process);
+            self.invariants.crashed(node, &machine.disk, old_writes_survive, now);
         }
     }
 
     /// Starts a node that is down.
-    pub(super) fn start(&mut self, at: usize) {
-        if self.down.remove(&at) {
-            self.exited.retain(|(other, _)| *other != at);
-            self.streams.set_refusing(&self.machines[at].name, false);
-            self.sim.bounce(self.machines[at].name.as_str());
+    pub(super) fn start(&mut self, node: usize) {
+        if self.down.remove(&node) {
+            self.exited.retain(|(other, _)| *other != node);
+            self.streams.set_refusing(&self.machines[node].name, false);
+            self.sim.bounce(self.machines[node].name.as_str());
         }
     }
 
     /// Returns the leader of the latest term, if there is one.
     pub(super) fn leader(&self) -> Option<usize> {
-        let leads = |at: usize| {
-            let status = self.machines[at].running()?.node.raft().status();
-            (status.role == Role::Leader).then_some((status.term, Reverse(at)))
+        let leads = |node: usize| {
+            let status = self.machines[node].running()?.node.raft().status();
+            (status.role == Role::Leader).then_some((status.term, Reverse(node)))
         };
         (0..self.machines.len())
             .filter_map(leads)
             .max()
-            .map(|(_, Reverse(at))| at)
+            .map(|(_, Reverse(node))| node)
     }
 
-    /// Chooses a node at random. Half of the time it is the leader.
+    /// Picks the leader half of the time, and a random node otherwise.
     pub(super) fn random_node(&mut self) -> usize {
         let chosen = self.rng.random_range(0..self.machines.len());
         if self.rng.random() {
@@ -226,10 +230,10 @@ impl World {
         }
     }
 
-    /// Chooses this many nodes at random. The leader is more likely to be among them.
+    /// Picks `count` random nodes, biased towards including the leader.
     pub(super) fn random_nodes(&mut self, count: usize) -> Vec<usize> {
         let first = self.random_node();
-        let others: Vec<usize> = (0..self.machines.len()).filter(|at| *at != first).collect();
+        let others: Vec<usize> = (0..self.machines.len()).filter(|node| *node != first).collect();
         let mut chosen: Vec<usize> = others
             .choose_multiple(&mut self.rng, count.saturating_sub(1))
             .copied()
@@ -239,58 +243,59 @@ impl World {
         chosen
     }
 
-    pub(super) fn name(&self, at: usize) -> String {
-        self.machines[at].name.clone()
+    pub(super) fn name(&self, node: usize) -> String {
+        self.machines[node].name.clone()
     }
 
     fn can_reach(&self, a: usize, b: usize) -> bool {
         a == b || self.link_faults.is_open(&self.machines[a].name, &self.machines[b].name)
     }
 
-    /// Returns the largest set of nodes that run, can write, and all reach each other.
+    /// Returns the largest fully connected set of running nodes with writable disks.
     pub(super) fn largest_connected_group(&self) -> Vec<usize> {
-        let works = |at: &usize| !self.down.contains(at) && !self.machines[*at].disk.is_frozen();
+        let is_healthy = |node: &usize| !self.down.contains(node) && !self.machines[*node].disk.is_frozen();
         let sets = 0_u32..1 << self.machines.len();
-        let members = |set: u32| (0..self.machines.len()).filter(move |at| set >> at & 1 == 1);
-        let connected = |set: &u32| members(*set).all(|a| works(&a) && members(*set).all(|b| self.can_reach(a, b)));
+        let members = |set: u32| (0..self.machines.len()).filter(move |node| set >> node & 1 == 1);
+        let connected =
+            |set: &u32| members(*set).all(|a| is_healthy(&a) && members(*set).all(|b| self.can_reach(a, b)));
         let largest = sets
             .filter(connected)
             .max_by_key(|set| (set.count_ones(), Reverse(*set)));
         members(largest.unwrap_or(0)).collect()
     }
 
-    /// Returns whether some node runs and reaches a majority in both directions. Frozen disks don't matter here,
+    /// Returns true if a running node can reach a majority in both directions. Frozen disks don't matter here,
     /// because a leader can still serve reads with the confirmations of other nodes.
     pub(super) fn majority_left(&self) -> bool {
-        let runs = |at: &usize| !self.down.contains(at);
+        let is_running = |node: &usize| !self.down.contains(node);
         let all = 0..self.machines.len();
-        let reached = |a: usize| all.clone().filter(runs).filter(|b| self.can_reach(a, *b)).count();
-        all.clone().filter(runs).any(|a| reached(a) >= self.majority())
+        let reached = |a: usize| all.clone().filter(is_running).filter(|b| self.can_reach(a, *b)).count();
+        all.clone().filter(is_running).any(|a| reached(a) >= self.majority())
     }
 
-    /// Returns whether all nodes run and have applied the same index.
+    /// Returns true if all nodes are running and have the same applied index.
     pub(super) fn is_settled(&self) -> bool {
         let applied = |machine: &Machine| Some(machine.running()?.node.raft().status().applied_index);
         let first = self.machines.first().and_then(applied);
         first.is_some() && self.machines.iter().all(|machine| applied(machine) == first)
     }
 
-    /// Returns the highest index in any log, whether or not its node runs.
+    /// Returns the highest log index on any disk, including those of stopped nodes.
     pub(super) fn last_index(&self) -> u64 {
         let last = self.machines.iter().map(|machine| machine.disk.last_index());
         last.max().unwrap_or(0)
     }
 
-    /// Returns whether a node that isn't in `faulty` has applied a client's command after an index.
-    pub(super) fn has_applied_a_command(&self, beyond: u64, faulty: &[usize]) -> bool {
-        let mut whole = (0..self.machines.len()).filter(|at| !faulty.contains(at));
-        whole.any(|at| {
-            let machine = &self.machines[at];
+    /// Returns true if a node outside `faulty` has applied a client command at an index above `after_index`.
+    pub(super) fn has_applied_command(&self, after_index: u64, faulty: &[usize]) -> bool {
+        let mut healthy = (0..self.machines.len()).filter(|node| !faulty.contains(node));
+        healthy.any(|node| {
+            let machine = &self.machines[node];
             let applied = machine
                 .running()
                 .map(|running| running.node.raft().status().applied_index.0);
-            // Purged records can't be examined, but another node may still have them, or a later command follows.
-            let mut later = beyond + 1..=applied.unwrap_or(0);
+            // Skipping purged entries is fine: another node may still have them, or a later command will match.
+            let mut later = after_index + 1..=applied.unwrap_or(0);
             later.any(|index| {
                 machine
                     .disk
@@ -302,16 +307,16 @@ impl World {
 
     /// Describes the state of every node.
     pub(super) fn status(&self) -> String {
-        let one = |machine: &Machine| match machine.running() {
+        let describe = |machine: &Machine| match machine.running() {
             Some(running) => format!("{}: {:?}", machine.name, running.node.raft().status()),
             None => format!("{}: not running", machine.name),
         };
-        self.machines.iter().map(one).collect::<Vec<_>>().join("; ")
+        self.machines.iter().map(describe).collect::<Vec<_>>().join("; ")
     }
 
-    /// Returns true with a probability of `times` in `of`.
-    pub(super) fn chance(&mut self, times: u32, of: u32) -> bool {
-        self.rng.random_ratio(times, of)
+    /// Returns true with probability `numerator / denominator`.
+    pub(super) fn random_ratio(&mut self, numerator: u32, denominator: u32) -> bool {
+        self.rng.random_ratio(numerator, denominator)
     }
 
     /// Returns the number of nodes that form a majority.

@@ -1,8 +1,8 @@
-//! Runs other programs with a timeout. None of them outlives this process, and their temporary files are removed.
+//! Runs child processes with a timeout, makes sure they don't outlive this process, and cleans up their temporary
+//! files.
 //!
-//! After Ctrl-C, SIGTERM or SIGHUP, the run ends in order: no new program starts, the running ones are asked to end,
-//! and the temporary directories are removed. After a `kill -9` of this process, the kernel ends its programs, but the
-//! directories remain.
+//! Ctrl-C, SIGTERM and SIGHUP trigger a graceful shutdown: no new children start, running children get SIGTERM, and the
+//! temporary directories are removed. After `kill -9`, the kernel terminates the children but the directories remain.
 
 use std::{
     fs::{self, File},
@@ -22,18 +22,18 @@ use tokio::{
     sync::oneshot,
 };
 
-/// The environment variable that switches on injected bugs and crash points, which the crate `fail` reads.
+/// The environment variable that the `fail` crate reads to enable injected bugs and crash points.
 pub const FAILPOINTS_VAR: &str = "FAILPOINTS";
-/// The time that a program has to end after SIGTERM, before it is killed.
+/// The grace period between SIGTERM and SIGKILL.
 const SIGTERM_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that the work has to end after this process received a signal.
+/// The time to wait for the worker thread after a termination signal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The interval at which a running program is checked.
+/// The interval for polling a child's exit status.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The exit code after an interruption, as shells use it.
+/// The conventional exit code for an interrupted process.
 const INTERRUPTED: u8 = 130;
 
-/// Whether this process received a signal to end.
+/// Set when this process receives a termination signal.
 static INTERRUPTED_BY_SIGNAL: AtomicBool = AtomicBool::new(false);
 
 /// Temporary directories, which are removed when this value is dropped.
@@ -45,8 +45,8 @@ pub struct Scratch {
 
 /// The paths of the temporary directories.
 #[derive(Clone, Debug)]
-pub struct Folders {
-    /// A directory in memory, if the machine has a file system for that. It suits small files that are synced often.
+pub struct ScratchDirs {
+    /// A directory on tmpfs if available, for small files that are synced often.
     pub memory: PathBuf,
     /// A directory on disk, for large files.
     pub disk: PathBuf,
@@ -67,76 +67,76 @@ impl Scratch {
 
     /// Returns the paths of the directories.
     #[must_use]
-    pub fn folders(&self) -> Folders {
-        Folders {
+    pub fn dirs(&self) -> ScratchDirs {
+        ScratchDirs {
             memory: self.memory.path().to_owned(),
             disk: self.disk.path().to_owned(),
         }
     }
 }
 
-/// Runs a command's work with temporary directories, which are removed however it ends.
+/// Runs `work` with temporary directories, and removes them afterwards, even after a panic or an interrupt.
 ///
 /// # Errors
 /// The directories can't be created, or the signal handlers can't be installed.
-pub fn with_scratch(work: impl FnOnce(&Folders) -> ExitCode + Send + 'static) -> io::Result<ExitCode> {
+pub fn with_scratch(work: impl FnOnce(&ScratchDirs) -> ExitCode + Send + 'static) -> io::Result<ExitCode> {
     let scratch = Scratch::new()?;
-    let folders = scratch.folders();
+    let dirs = scratch.dirs();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async move {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let mut hang_up = signal(SignalKind::hangup())?;
-        let (done, mut over) = oneshot::channel();
+        let (done, mut finished) = oneshot::channel();
         thread::spawn(move || {
-            // The receiver is gone if this process was interrupted and the work took too long.
-            let _in_time = done.send(work(&folders));
+            // The receiver is gone if the shutdown timed out.
+            let _result = done.send(work(&dirs));
         });
         tokio::select! {
-            // Without a result the work panicked, and the panic hook has printed the reason.
-            code = &mut over => return Ok(code.unwrap_or(ExitCode::FAILURE)),
-            _told = interrupt.recv() => {}
-            _told = terminate.recv() => {}
-            _told = hang_up.recv() => {}
+            // A closed channel means that `work` panicked. The panic hook has already printed the reason.
+            code = &mut finished => return Ok(code.unwrap_or(ExitCode::FAILURE)),
+            _signal = interrupt.recv() => {}
+            _signal = terminate.recv() => {}
+            _signal = hang_up.recv() => {}
         }
         INTERRUPTED_BY_SIGNAL.store(true, Ordering::Relaxed);
-        // Work that doesn't end in time ends with the process.
-        let _in_time = tokio::time::timeout(SHUTDOWN_TIMEOUT, over).await;
+        // On timeout, abandon the worker thread. It dies with the process.
+        let _result = tokio::time::timeout(SHUTDOWN_TIMEOUT, finished).await;
         drop(scratch);
         Ok(ExitCode::from(INTERRUPTED))
     })
 }
 
-/// Returns whether this process was interrupted. Nothing new may start then, and later failures prove nothing.
+/// Returns true if this process was interrupted. If so, callers should start no new work and ignore further failures.
 #[must_use]
 pub fn is_interrupted() -> bool {
     INTERRUPTED_BY_SIGNAL.load(Ordering::Relaxed)
 }
 
-/// The output of a program, and how it ended.
+/// The output and exit status of a child process.
 #[derive(Debug)]
 pub struct ProgramOutput {
     /// The standard output.
     pub output: String,
     /// The standard error.
     pub errors: String,
-    /// The exit status; `None` = it didn't end in time and was stopped.
+    /// The exit status, or `None` if the program timed out.
     pub status: Option<ExitStatus>,
 }
 
 impl ProgramOutput {
-    /// Returns whether the program ended in time and with success.
+    /// Returns true if the program exited successfully before the timeout.
     #[must_use]
     pub fn succeeded(&self) -> bool {
         self.status.is_some_and(|status| status.success())
     }
 
-    /// Returns how the program ended, and the last lines of its output.
+    /// Formats the exit status and the last lines of output.
     #[must_use]
-    pub fn describe_end(&self, lines: usize) -> String {
+    pub fn describe_exit(&self, lines: usize) -> String {
         let all = self.output.lines().chain(self.errors.lines());
-        let said: Vec<&str> = all.filter(|line| !line.trim().is_empty()).collect();
-        let last = said[said.len().saturating_sub(lines)..].join("\n");
+        let output: Vec<&str> = all.filter(|line| !line.trim().is_empty()).collect();
+        let last = output[output.len().saturating_sub(lines)..].join("\n");
         match self.status {
             Some(status) => format!("{status}\n{last}"),
             None => format!("a timeout\n{last}"),
@@ -144,12 +144,12 @@ impl ProgramOutput {
     }
 }
 
-/// Creates a command whose program gets a signal when the thread that started it ends, and thus also when this process
-/// ends.
+/// Creates a command whose process receives `signal_if_orphaned` when the spawning thread, or this whole process,
+/// exits.
 #[must_use]
 pub fn command(program: &Path, signal_if_orphaned: Signal) -> Command {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let has_setpriv = std::env::split_paths(&path).any(|folder| folder.join("setpriv").is_file());
+    let has_setpriv = std::env::split_paths(&path).any(|dir| dir.join("setpriv").is_file());
     if !has_setpriv {
         return Command::new(program);
     }
@@ -163,25 +163,26 @@ pub fn command(program: &Path, signal_if_orphaned: Signal) -> Command {
     command
 }
 
-/// Runs a program until it ends or the time limit is reached. Its output goes through files in `folder`.
+/// Runs a program until it exits or times out, capturing its output in files in `dir`.
 ///
 /// # Errors
 /// The program can't be started, or this process was interrupted.
-pub fn run_to_end(command: &mut Command, folder: &Path, timeout: Duration) -> io::Result<ProgramOutput> {
-    let (out, errors) = (folder.join("out"), folder.join("errors"));
+pub fn run_to_end(command: &mut Command, dir: &Path, timeout: Duration) -> io::Result<ProgramOutput> {
+    let (out, errors) = (dir.join("out"), dir.join("errors"));
     let mut child = command
         .stdin(Stdio::null())
         .stdout(File::create(&out)?)
         .stderr(File::create(&errors)?)
-        // Use a separate process group. Ctrl-C then reaches only this process, which ends its programs in order.
+        // Use a separate process group, so that Ctrl-C reaches only the parent, which then stops its children
+        // gracefully.
         .process_group(0)
         .spawn()?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break Some(status);
         }
-        if is_interrupted() || began.elapsed() > timeout {
+        if is_interrupted() || started_at.elapsed() > timeout {
             stop(&mut child)?;
             break None;
         }
@@ -198,18 +199,18 @@ pub fn run_to_end(command: &mut Command, folder: &Path, timeout: Duration) -> io
     })
 }
 
-/// Asks a program and its process group to end, and kills it if it doesn't.
+/// Sends SIGTERM to a child's process group, followed by SIGKILL if the child doesn't exit in time.
 fn stop(child: &mut Child) -> io::Result<()> {
     let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    let tell = |signal: Signal| {
-        // The process group may just have ended by itself.
+    let send_signal = |signal: Signal| {
+        // This fails harmlessly if the process group has already exited.
         group.map(|group| kill_process_group(group, signal))
     };
-    let _ended = tell(Signal::TERM);
-    let told = Instant::now();
+    let _sent = send_signal(Signal::TERM);
+    let signalled_at = Instant::now();
     while child.try_wait()?.is_none() {
-        if told.elapsed() > SIGTERM_TIMEOUT {
-            let _ended = tell(Signal::KILL);
+        if signalled_at.elapsed() > SIGTERM_TIMEOUT {
+            let _sent = send_signal(Signal::KILL);
             child.wait()?;
             return Ok(());
         }
@@ -223,32 +224,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeout_ends_the_whole_process_group() {
+    fn timeout_kills_the_whole_process_group() {
         let scratch = Scratch::new().unwrap();
-        let folder = scratch.folders().disk;
+        let dir = scratch.dirs().disk;
         let mut shell = command(Path::new("/bin/sh"), Signal::KILL);
         shell.args(["-c", "echo begun; sleep 600 & sleep 600; echo over"]);
-        let said = run_to_end(&mut shell, &folder, Duration::from_millis(300)).unwrap();
-        assert_eq!((said.output.as_str(), said.status), ("begun\n", None));
-        assert!(said.describe_end(3).starts_with("a timeout\nbegun"));
+        let output = run_to_end(&mut shell, &dir, Duration::from_millis(300)).unwrap();
+        assert_eq!((output.output.as_str(), output.status), ("begun\n", None));
+        assert!(output.describe_exit(3).starts_with("a timeout\nbegun"));
     }
 
     #[test]
     fn output_and_exit_status_are_returned() {
         let scratch = Scratch::new().unwrap();
-        let folder = scratch.folders().memory;
+        let dir = scratch.dirs().memory;
         let mut shell = command(Path::new("/bin/sh"), Signal::TERM);
         shell.args(["-c", "echo good; echo bad >&2; exit 3"]);
-        let said = run_to_end(&mut shell, &folder, Duration::from_secs(60)).unwrap();
-        assert_eq!((said.output.as_str(), said.errors.as_str()), ("good\n", "bad\n"));
-        assert_eq!(said.status.and_then(|status| status.code()), Some(3));
-        assert!(!said.succeeded());
+        let output = run_to_end(&mut shell, &dir, Duration::from_secs(60)).unwrap();
+        assert_eq!((output.output.as_str(), output.errors.as_str()), ("good\n", "bad\n"));
+        assert_eq!(output.status.and_then(|status| status.code()), Some(3));
+        assert!(!output.succeeded());
     }
 
     #[test]
     fn scratch_removes_its_directories() {
         let scratch = Scratch::new().unwrap();
-        let Folders { memory, disk } = scratch.folders();
+        let ScratchDirs { memory, disk } = scratch.dirs();
         fs::write(memory.join("one"), "1").unwrap();
         assert!(memory.is_dir() && disk.is_dir() && memory != disk);
         drop(scratch);

@@ -1,36 +1,39 @@
-//! The combined results of all seeds, and whether enough happened in them to prove anything.
+//! Aggregates the results of all seeds and checks their combined coverage.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{DESCRIPTION_LINES, Report, Seed};
 
-/// The minimum number of seeds from which the required events must have occurred.
-const REQUIRED_EVENTS_FROM_SEEDS: usize = 100;
-/// The required events, by their names in [`Report::seen`], and the message if one is missing.
+/// Coverage is checked only in campaigns with at least this many seeds.
+const COVERAGE_SEEDS_MIN: usize = 100;
+/// The events that a campaign must cover: the key in [`Report::seen`], and the error message if it never occurred.
 const REQUIRED_EVENTS: [(&str, &str); 9] = [
     ("expired leases", "no lease expired"),
     ("compacted watches", "no watch was reset by COMPACTED"),
     ("installed snapshots", "no snapshot was installed"),
     ("resumed watches", "no watch was resumed"),
-    ("unknown writes applied", "no unknown write was applied"),
-    ("unknown writes not applied", "no unknown write was without effect"),
+    ("unknown writes applied", "no write with an unknown outcome was applied"),
+    (
+        "unknown writes not applied",
+        "no write with an unknown outcome went unapplied",
+    ),
     ("faults that hit the leader", "no fault hit a leader"),
     ("faults without a majority", "the majority was never lost"),
-    ("repeated attempts", "no repeated attempt was recognized"),
+    ("repeated attempts", "no retry was deduplicated"),
 ];
-/// The time within which 99 of 100 healthy majorities must commit.
+/// The limit on the 99th percentile of the time it takes a healthy majority to commit.
 const P99_COMMIT_MAX: Duration = Duration::from_secs(5);
 
 /// The combined results of all seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// The number of seeds that have ended.
+    /// The number of finished seeds.
     pub seeds: usize,
     /// The lowest and the highest seed that have finished.
     pub seed_range: Option<(u64, u64)>,
-    /// The sums of all results. `seed`, `nodes` and `trace` are those of the seed that ended last.
+    /// The totals over all seeds. `seed`, `nodes` and `trace` come from the last seed to finish.
     pub total: Report,
-    /// The times that healthy majorities needed to commit, in milliseconds.
+    /// For each seed, the time it took a healthy majority to commit, in milliseconds.
     pub recovered_ms: Vec<u64>,
     /// The seeds that failed, each with its violations.
     pub failed: Vec<(Seed, Vec<(String, String)>)>,
@@ -66,45 +69,46 @@ impl Summary {
         }
     }
 
-    /// Returns what is missing in all seeds together, each with the checker that requires it. A small number of seeds
-    /// requires nothing.
+    /// Returns campaign-wide violations (missing coverage or slow recovery) as pairs of checker name and description.
+    /// Small campaigns are exempt.
     #[must_use]
     pub fn campaign_violations(&self) -> Vec<(&'static str, String)> {
-        if self.seeds < REQUIRED_EVENTS_FROM_SEEDS {
+        if self.seeds < COVERAGE_SEEDS_MIN {
             return Vec::new();
         }
         let seen = |name: &str| self.total.seen.get(name).copied().unwrap_or(0);
         let missing = REQUIRED_EVENTS.iter().filter(|(name, _)| seen(name) == 0);
-        let mut lacks: Vec<_> = missing.map(|(_, what)| ("coverage", (*what).to_owned())).collect();
-        let never = self.total.faults.iter().filter(|(_, count)| **count == 0);
-        lacks.extend(never.map(|(kind, _)| ("coverage", format!("no fault of kind {kind} occurred"))));
+        let mut violations: Vec<_> = missing
+            .map(|(_, message)| ("coverage", (*message).to_owned()))
+            .collect();
+        let unused = self.total.faults.iter().filter(|(_, count)| **count == 0);
+        violations.extend(unused.map(|(kind, _)| ("coverage", format!("no fault of kind {kind} occurred"))));
         if self.total.faults.is_empty() {
-            lacks.push(("coverage", "there were no faults".to_owned()));
+            violations.push(("coverage", "there were no faults".to_owned()));
         }
         let [_, p99, _] = self.recovery_percentiles();
         if u128::from(p99) > P99_COMMIT_MAX.as_millis() {
             let description =
-                format!("99 of 100 healthy majorities committed within {p99} ms, but {P99_COMMIT_MAX:?} are allowed");
-            lacks.push(("A3", description));
+                format!("p99 time for a healthy majority to commit is {p99} ms; the limit is {P99_COMMIT_MAX:?}");
+            violations.push(("A3", description));
         }
-        lacks
+        violations
     }
 
-    /// Returns the median, the 99th percentile and the maximum of the times that healthy majorities needed to commit,
-    /// in milliseconds.
+    /// Returns the median, 99th percentile and maximum recovery time, in milliseconds.
     fn recovery_percentiles(&self) -> [u64; 3] {
         let mut sorted = self.recovered_ms.clone();
         sorted.sort_unstable();
-        // Use the nearest rank.
+        // Use the nearest-rank method.
         let percentile = |percent: usize| sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1).copied();
         [50, 99, 100].map(|percent| percentile(percent).unwrap_or(0))
     }
 
-    /// Returns the most important figures in one line.
+    /// Returns a one-line summary.
     #[must_use]
     pub fn line(&self) -> String {
         format!(
-            "{} seeds, {:.0} simulated minutes, {} events, {} faults, {} calls, {} log records, {} leaderships, {} \
+            "{} seeds, {:.0} simulated minutes, {} events, {} faults, {} calls, {} log entries, {} elections, {} \
              failed seeds",
             self.seeds,
             self.total.simulated_ms as f64 / 60_000.0,
@@ -117,12 +121,12 @@ impl Summary {
         )
     }
 
-    /// Returns all figures, and a description of each violation.
+    /// Returns the full statistics and a description of each violation.
     #[must_use]
     pub fn text(&self) -> String {
         let list = |counts: &BTreeMap<String, u64>| {
-            let each = counts.iter().map(|(name, count)| format!("{name} {count}"));
-            each.collect::<Vec<_>>().join(", ")
+            let items = counts.iter().map(|(name, count)| format!("{name} {count}"));
+            items.collect::<Vec<_>>().join(", ")
         };
         let [p50, p99, max] = self.recovery_percentiles();
         let mut text = format!(
@@ -141,7 +145,7 @@ impl Summary {
         );
         for (seed, violations) in &self.failed {
             text += &format!(
-                "\nseed {} with {} nodes failed; repeat it with: {}\n",
+                "\nseed {} with {} nodes failed; to reproduce: {}\n",
                 seed.number,
                 seed.nodes,
                 seed.replay()
@@ -151,8 +155,8 @@ impl Summary {
                 text += &format!("  {checker}: {}\n", description.join("\n    "));
             }
         }
-        for (name, what) in self.campaign_violations() {
-            text += &format!("\n{name}: all seeds together fail: {what}\n");
+        for (name, message) in self.campaign_violations() {
+            text += &format!("\n{name}: campaign check failed: {message}\n");
         }
         text
     }
@@ -194,14 +198,14 @@ mod tests {
             summary((0..100).map(|_| Report::default())).campaign_violations().len(),
             REQUIRED_EVENTS.len() + 1
         );
-        for (name, what) in REQUIRED_EVENTS {
+        for (name, message) in REQUIRED_EVENTS {
             let mut reports: Vec<_> = (0..100).map(|_| complete_report(7)).collect();
             for report in &mut reports {
                 report.seen.remove(name);
             }
             assert_eq!(
                 summary(reports.into_iter()).campaign_violations(),
-                [("coverage", what.to_owned())]
+                [("coverage", message.to_owned())]
             );
         }
         let without = |kind: &str| {
@@ -209,8 +213,8 @@ mod tests {
             report.faults.insert(kind.to_owned(), 0);
             report
         };
-        let lacks = summary((0..100).map(|_| without("hold"))).campaign_violations();
-        assert_eq!(lacks, [("coverage", "no fault of kind hold occurred".to_owned())]);
+        let violations = summary((0..100).map(|_| without("hold"))).campaign_violations();
+        assert_eq!(violations, [("coverage", "no fault of kind hold occurred".to_owned())]);
     }
 
     #[test]
@@ -224,7 +228,7 @@ mod tests {
 
     #[test]
     fn one_slow_recovery_in_100_is_allowed() {
-        let slow = |many: u64| summary((0..100).map(|at| complete_report(if at < many { 9_000 } else { 100 + at })));
+        let slow = |count: u64| summary((0..100).map(|at| complete_report(if at < count { 9_000 } else { 100 + at })));
         assert_eq!(slow(1).recovery_percentiles(), [150, 199, 9_000]);
         assert_eq!(slow(1).campaign_violations(), []);
         let names: Vec<_> = slow(2).campaign_violations().iter().map(|(name, _)| *name).collect();

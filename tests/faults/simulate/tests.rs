@@ -1,13 +1,13 @@
-//! Runs the seeds that once revealed a bug, and verifies that runs of the same seed are identical.
+//! Runs the regression seeds, and verifies that simulations are deterministic.
 
 use std::path::{Path, PathBuf};
 
 use super::{Campaign, Report, Seed, child::Scratch, run};
 
-/// Returns the path of the program that simulates one seed. cargo builds it with the tests, like every example.
+/// Returns the path of the `simulation` binary. It is an example target, so Cargo builds it with the tests.
 fn simulation() -> PathBuf {
-    let own = std::env::current_exe().unwrap();
-    let release = own.parent().and_then(Path::parent).unwrap();
+    let test_binary = std::env::current_exe().unwrap();
+    let release = test_binary.parent().and_then(Path::parent).unwrap();
     let path = release.join("examples").join("simulation");
     assert!(path.exists(), "{} doesn't exist: build all examples", path.display());
     path
@@ -20,12 +20,12 @@ fn campaign(seeds: Vec<Seed>, seconds: u64, scratch: &Scratch) -> Campaign {
         seconds,
         parallel: 2,
         keep: None,
-        folders: scratch.folders(),
+        dirs: scratch.dirs(),
     }
 }
 
 /// Reads `seeds.txt`: a seed, the number of nodes, and the reason on each line.
-fn kept() -> Vec<Seed> {
+fn regression_seeds() -> Vec<Seed> {
     let lines = include_str!("../sim/seeds.txt").lines();
     let lines = lines.filter(|line| !line.trim().is_empty() && !line.starts_with('#'));
     let seeds: Vec<Seed> = lines
@@ -43,7 +43,7 @@ fn kept() -> Vec<Seed> {
 
 #[test]
 fn kept_seeds_pass() {
-    let seeds = kept();
+    let seeds = regression_seeds();
     let scratch = Scratch::new().unwrap();
     let summary = run(&campaign(seeds.clone(), 12, &scratch), |_| {});
     assert_eq!(summary.seeds, seeds.len());
@@ -55,14 +55,14 @@ fn kept_seeds_pass() {
     );
 }
 
-/// Each run is a process of its own, and its trace includes the random keys of its hash maps.
+/// Also covers hash map ordering: each run is a separate process, and the trace includes its hash map keys.
 #[test]
 fn same_seed_gives_identical_runs() {
     let scratch = Scratch::new().unwrap();
     let reports: Vec<Report> = (0..2)
         .map(|_| run(&campaign(vec![Seed { number: 3, nodes: 3 }], 6, &scratch), |_| {}).total)
         .collect();
-    let figures = |report: &Report| {
+    let fingerprint = |report: &Report| {
         (
             report.trace.clone(),
             report.events,
@@ -76,5 +76,5 @@ fn same_seed_gives_identical_runs() {
         reports[0].trace, other.trace,
         "different seeds must have different traces"
     );
-    assert_eq!(figures(&reports[0]), figures(&reports[1]));
+    assert_eq!(fingerprint(&reports[0]), fingerprint(&reports[1]));
 }

@@ -1,4 +1,4 @@
-//! Damages the files of a node: tears the write-ahead log, and flips a byte in each kind of file.
+//! Corrupts a node's files: simulates a torn write in the write-ahead log, and flips a byte in each kind of file.
 
 use std::{
     collections::BTreeSet,
@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{PAUSE, copy, followers, kill, print_detail, restore, start_and_wait};
+use super::{PAUSE, copy, kill, leader_and_followers, print_detail, restore, start_and_wait};
 use crate::processes::{
     fault_kind::ChangedLink,
     findings::HARNESS,
@@ -20,15 +20,15 @@ use crate::processes::{
 /// (2) and type (1).
 const BLOCK_BYTES: u64 = 32 << 10;
 const HEADER_BYTES: u64 = 7;
-/// The time within which the traffic must have caused a snapshot. The scenario's options make snapshots frequent.
-const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
+/// The timeout for the node to take a snapshot. The scenario configures frequent snapshots.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The required effect of a flipped byte.
+/// The expected reaction to a flipped byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RequiredEffect {
     /// The node refuses to start, and names the damaged file.
     Refuse,
-    /// None. The node doesn't depend on the file, so it may start or not.
+    /// The node doesn't depend on the file, so it may either start or refuse to.
     Any,
 }
 
@@ -49,13 +49,12 @@ const KINDS: [&str; 9] = [
 struct DamagedFile {
     kind: &'static str,
     file: PathBuf,
-    must: RequiredEffect,
+    expected: RequiredEffect,
 }
 
-/// Checks that a node recovers from a torn write-ahead log, and refuses to start if a byte was flipped in a file that
-/// matters.
+/// Checks that a node recovers from a torn write-ahead log, and refuses to start if a critical file is corrupt.
 pub(crate) async fn torn_and_flipped(test: &mut TestRun) -> io::Result<()> {
-    let (_, node, _) = followers(test).await;
+    let (_, node, _) = leader_and_followers(test).await;
     let data = test.cluster.servers[node].disk.data();
 
     let fault = kill(test, "damage_torn", &[node]).await;
@@ -66,7 +65,7 @@ pub(crate) async fn torn_and_flipped(test: &mut TestRun) -> io::Result<()> {
     test.wait(PAUSE).await;
 
     let mut flipped = BTreeSet::new();
-    // After a kill, the write-ahead log holds unflushed data. After a normal stop, there are tables instead.
+    // Cover both layouts: a kill leaves data in the write-ahead log, while a clean stop flushes it to SST files.
     for killed in [true, false] {
         if !killed {
             wait_snapshot(test, &data).await;
@@ -79,40 +78,37 @@ pub(crate) async fn torn_and_flipped(test: &mut TestRun) -> io::Result<()> {
             test.fault("damage_flipped", &[node], false, from, "damage_flipped".to_owned())
         };
         // Starting a node changes its files, so each file is damaged in a fresh copy.
-        let kept = data.with_extension("kept");
-        fs::rename(&data, &kept)?;
-        // The node must not acknowledge entries that it will lack when its data are restored.
-        let alone = test.change_links(cut_off(test, node));
-        for DamagedFile { kind, file, must } in files(&kept)? {
-            copy(&kept, &data)?;
+        let backup = data.with_extension("kept");
+        fs::rename(&data, &backup)?;
+        // Isolate the node, or it could acknowledge entries that are lost when the backup is restored.
+        let isolation = test.change_links(cut_off(test, node));
+        for DamagedFile { kind, file, expected } in files(&backup)? {
+            copy(&backup, &data)?;
             let file = data.join(file);
-            let place = fs::metadata(&file)?.len() / 2;
-            flip(&file, place)?;
+            let offset = fs::metadata(&file)?.len() / 2;
+            flip(&file, offset)?;
             flipped.insert(kind);
-            let ended = start_and_wait(test, node, &data).await?;
-            check(test, node, (&file, place), must, ended.as_deref());
+            let exit_output = start_and_wait(test, node, &data).await?;
+            check(test, node, (&file, offset), expected, exit_output.as_deref());
             test.cluster.kill(&[node]);
             fs::remove_dir_all(&data)?;
         }
-        fs::rename(&kept, &data)?;
-        test.restore_links(alone);
+        fs::rename(&backup, &data)?;
+        test.restore_links(isolation);
         restore(test, &[node], fault).await?;
         test.wait(PAUSE).await;
     }
-    let spared: Vec<_> = KINDS.into_iter().filter(|kind| !flipped.contains(kind)).collect();
-    if !spared.is_empty() {
-        let description = format!(
-            "no byte could be flipped in these kinds of files: {}",
-            spared.join(", ")
-        );
+    let untested: Vec<_> = KINDS.into_iter().filter(|kind| !flipped.contains(kind)).collect();
+    if !untested.is_empty() {
+        let description = format!("found no file to corrupt for these file types: {}", untested.join(", "));
         test.findings.violation(HARNESS, description);
     }
     Ok(())
 }
 
-/// Waits for a snapshot that can be damaged. If there is none, the scenario reports that at the end.
+/// Waits for a snapshot file to appear. On timeout, the scenario later reports that no snapshot was corrupted.
 async fn wait_snapshot(test: &mut TestRun, data: &Path) {
-    let deadline = Instant::now() + SNAPSHOT_MAX;
+    let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
     while newest_snapshot(data).is_none() && Instant::now() < deadline {
         test.wait(PAUSE / 4).await;
     }
@@ -129,23 +125,29 @@ fn cut_off(test: &TestRun, node: usize) -> Vec<ChangedLink> {
     links.map(|link| (link, cut.clone())).collect()
 }
 
-fn check(test: &mut TestRun, node: usize, (file, place): (&Path, u64), must: RequiredEffect, ended: Option<&str>) {
+fn check(
+    test: &mut TestRun,
+    node: usize,
+    (file, offset): (&Path, u64),
+    expected: RequiredEffect,
+    exit_output: Option<&str>,
+) {
     let name = file
         .file_name()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_default();
-    match (must, ended) {
+    match (expected, exit_output) {
         (RequiredEffect::Refuse, None) => {
             let server = &test.cluster.servers[node];
             let description = format!(
-                "{} starts although byte {place} was flipped in {}",
+                "{} started although byte {offset} was flipped in {}",
                 server.name,
                 file.display()
             );
             test.findings.violation("flipped-byte-is-refused", description);
         }
-        (_, Some(said)) => {
-            let last = said
+        (_, Some(output)) => {
+            let last = output
                 .lines()
                 .rev()
                 .find(|line| !line.trim().is_empty())
@@ -155,18 +157,20 @@ fn check(test: &mut TestRun, node: usize, (file, place): (&Path, u64), must: Req
                 .file_stem()
                 .map(|stem| stem.to_string_lossy().into_owned())
                 .unwrap_or_default();
-            let named =
-                said.contains(&name) || said.contains(&stem) || said.contains("log: ") || said.contains("/log ");
-            if !named {
+            let names_file = output.contains(&name)
+                || output.contains(&stem)
+                || output.contains("log: ")
+                || output.contains("/log ");
+            if !names_file {
                 let description = format!(
                     "the node refuses to start after a byte was flipped in {}, but doesn't name the file: {last}",
                     file.display()
                 );
                 test.findings.violation("flipped-byte-is-named", description);
             }
-            print_detail(&format!("{name}, byte {place} flipped: {last}"));
+            print_detail(&format!("{name}, byte {offset} flipped: {last}"));
         }
-        (RequiredEffect::Any, None) => print_detail(&format!("{name}, byte {place} flipped: the node starts")),
+        (RequiredEffect::Any, None) => print_detail(&format!("{name}, byte {offset} flipped: the node starts")),
     }
 }
 
@@ -180,7 +184,7 @@ fn files(data: &Path) -> io::Result<Vec<DamagedFile>> {
     for entry in fs::read_dir(data.join("log"))? {
         let path = entry?.path();
         let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
-        let (kind, must) = match name.unwrap_or_default().as_str() {
+        let (kind, expected) = match name.unwrap_or_default().as_str() {
             "CURRENT" => ("CURRENT", RequiredEffect::Refuse),
             name if name.starts_with("MANIFEST") => ("MANIFEST", RequiredEffect::Refuse),
             name if name.ends_with(".sst") => ("sst", RequiredEffect::Refuse),
@@ -188,17 +192,17 @@ fn files(data: &Path) -> io::Result<Vec<DamagedFile>> {
             "IDENTITY" => ("IDENTITY", RequiredEffect::Any),
             _ => continue,
         };
-        found.push((kind, path, must));
+        found.push((kind, path, expected));
     }
     found.extend(newest_snapshot(data).map(|newest| ("snapshot", newest, RequiredEffect::Refuse)));
     let mut victims: Vec<DamagedFile> = Vec::new();
-    for (kind, path, must) in found {
+    for (kind, path, expected) in found {
         let empty = fs::metadata(&path)?.len() == 0;
         if empty || victims.iter().any(|victim| victim.kind == kind) {
             continue;
         }
         let file = path.strip_prefix(data).map_err(io::Error::other)?.to_owned();
-        victims.push(DamagedFile { kind, file, must });
+        victims.push(DamagedFile { kind, file, expected });
     }
     Ok(victims)
 }
@@ -223,23 +227,23 @@ fn newest_log(data: &Path) -> io::Result<PathBuf> {
         .ok_or_else(|| io::Error::other(format!("no write-ahead log in {}", data.display())))
 }
 
-fn flip(path: &Path, place: u64) -> io::Result<()> {
+fn flip(path: &Path, offset: u64) -> io::Result<()> {
     let mut file = fs::OpenOptions::new().read(true).write(true).open(path)?;
     let mut byte = [0];
-    file.seek(SeekFrom::Start(place))?;
+    file.seek(SeekFrom::Start(offset))?;
     file.read_exact(&mut byte)?;
-    file.seek(SeekFrom::Start(place))?;
+    file.seek(SeekFrom::Start(offset))?;
     file.write_all(&[byte[0] ^ 0xff])?;
     file.sync_all()
 }
 
-/// Appends the beginning of a record, as a crash during a write would.
+/// Appends a partial WAL record, as a crash during a write would.
 fn tear(log: &Path) -> io::Result<()> {
-    let room = BLOCK_BYTES - fs::metadata(log)?.len() % BLOCK_BYTES;
+    let block_remaining = BLOCK_BYTES - fs::metadata(log)?.len() % BLOCK_BYTES;
     let mut torn = Vec::new();
-    if room < HEADER_BYTES {
-        // The rest of a block that is too short for a header is filled with zeros.
-        torn.resize(usize::try_from(room).unwrap_or_default(), 0);
+    if block_remaining < HEADER_BYTES {
+        // If a header doesn't fit in the current block, RocksDB pads the block with zeros.
+        torn.resize(usize::try_from(block_remaining).unwrap_or_default(), 0);
     }
     torn.extend([0x12, 0x34, 0x56, 0x78]);
     torn.extend(1_000_u16.to_le_bytes());

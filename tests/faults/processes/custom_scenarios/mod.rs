@@ -1,4 +1,4 @@
-//! Scenarios that are more than a list of faults, such as damaged data directories or very many leases and watches.
+//! Scenarios that need custom code, such as corrupting data directories or creating huge numbers of leases or watches.
 
 mod damage;
 mod directories;
@@ -19,14 +19,14 @@ pub(crate) use storm::expiry_storm;
 pub(crate) use watchers::slow_watchers;
 
 use super::{
-    campaign::say,
+    campaign::print_line,
     shell,
     test_run::{OpenFault, TestRun},
 };
 
-/// The time within which a node must detect that it can't start.
-const REFUSED_WITHIN: Duration = Duration::from_secs(25);
-/// The duration of traffic between two faults.
+/// The timeout for a node to refuse to start.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(25);
+/// The fault-free interval between faults.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Kills nodes, and records that as a fault of the given kind. If the kind starts with `wipe`, `swap`, `roll_back` or
@@ -39,7 +39,7 @@ async fn kill(test: &mut TestRun, kind: &str, nodes: &[usize]) -> OpenFault {
     test.fault(kind, nodes, hit, from, kind.to_owned())
 }
 
-/// Restarts nodes, waits until all of them answer, and records the end of the fault.
+/// Restarts nodes, waits until they are ready, and records the end of the fault.
 async fn restore(test: &mut TestRun, nodes: &[usize], fault: OpenFault) -> io::Result<()> {
     let before = test.recorder.now();
     for &node in nodes {
@@ -55,45 +55,45 @@ async fn restore(test: &mut TestRun, nodes: &[usize], fault: OpenFault) -> io::R
 }
 
 /// Returns the leader and two followers. If there is no leader, node 0 is returned in its place.
-async fn followers(test: &mut TestRun) -> (usize, usize, usize) {
+async fn leader_and_followers(test: &mut TestRun) -> (usize, usize, usize) {
     let leader = test.cluster.wait_leader(Duration::from_secs(20)).await.unwrap_or(0);
     let mut others = test.cluster.all().into_iter().filter(|node| *node != leader);
     let first = others.next().unwrap_or(leader);
     (leader, first, others.next().unwrap_or(first))
 }
 
-/// Starts a stopped node on `data`. The node must exit with an error that contains one of the given words. Returns the
-/// line that contains it.
+/// Starts a stopped node on `data` and expects it to exit with an error that contains one of `patterns`. Returns the
+/// matching line.
 async fn expect_refusal(
     test: &mut TestRun,
     node: usize,
     data: &Path,
-    words: &[&str],
+    patterns: &[&str],
     reason: &str,
 ) -> io::Result<Option<String>> {
-    let ended = start_and_wait(test, node, data).await?;
+    let exit_output = start_and_wait(test, node, data).await?;
     let name = test.cluster.servers[node].name.clone();
-    match ended {
+    match exit_output {
         Some(output) => {
             let line = output
                 .lines()
                 .rev()
-                .find(|line| words.iter().any(|word| line.contains(word)));
+                .find(|line| patterns.iter().any(|pattern| line.contains(pattern)));
             if line.is_none() {
-                let description = format!("{name}, {reason}, exited without naming the cause: {output}");
+                let description = format!("{name} was {reason} and exited without reporting the cause: {output}");
                 test.findings.violation("refused-with-the-cause", description);
             }
             Ok(line.map(str::to_owned))
         }
         None => {
             test.findings
-                .violation("refused", format!("{name}, {reason}, serves requests"));
+                .violation("refused", format!("{name} was {reason} but kept running"));
             Ok(None)
         }
     }
 }
 
-/// Starts a node on `data`. Returns its output if it exits, or `None` if it answers or nothing happens in time.
+/// Starts a node on `data`. Returns its output if it exits, or `None` if it starts responding or the wait times out.
 async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Result<Option<String>> {
     let launch = test.cluster.launch.clone();
     let server = &mut test.cluster.servers[node];
@@ -101,7 +101,7 @@ async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Res
     let pid = server.start_on(&launch, data)?;
     server.may_exit = true;
     test.cluster.network.set_pid(node, Some(pid));
-    let until = tokio::time::Instant::now() + REFUSED_WITHIN;
+    let until = tokio::time::Instant::now() + REFUSAL_TIMEOUT;
     while tokio::time::Instant::now() < until {
         let server = &mut test.cluster.servers[node];
         if let Some(status) = server.exit_status() {
@@ -122,13 +122,13 @@ async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Res
     Ok(None)
 }
 
-/// Copies a folder and its contents.
+/// Copies a directory recursively.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let text = |path: &Path| path.display().to_string();
-    shell::run("cp", &["-a", &text(from), &text(to)]).map(|_said| ())
+    shell::run("cp", &["-a", &text(from), &text(to)]).map(|_output| ())
 }
 
-/// Prints a detail of the scenario.
+/// Prints an indented progress line.
 fn print_detail(line: &str) {
-    say(format!("             {line}"));
+    print_line(format!("             {line}"));
 }

@@ -1,4 +1,4 @@
-//! Lets a very large number of leases expire at the same time.
+//! Tests the simultaneous expiry of a very large number of leases.
 
 use std::{io, time::Duration};
 
@@ -19,21 +19,21 @@ const LEASES: i64 = 100_000;
 const TTL_MS: u64 = 12_000;
 const TTL: Duration = Duration::from_millis(TTL_MS);
 /// The first lease id. Callers may choose their own ids from 2^62 upwards.
-const FIRST: i64 = (1 << 62) + 2_000_000_000;
+const FIRST_LEASE_ID: i64 = (1 << 62) + 2_000_000_000;
 /// The number of concurrent grants.
-const AT_ONCE: usize = 256;
+const GRANT_CONCURRENCY: usize = 256;
 /// The number of leases in one renewal request.
-const RENEWED_AT_ONCE: usize = 10_000;
-/// The number of leases that are granted before the time is checked again.
-const BATCH: usize = 1_000;
-/// The time after which no more leases are granted.
-const GRANT_MAX: Duration = Duration::from_secs(60);
-const CALL_MAX: Duration = Duration::from_secs(10);
-/// The time after the TTL within which all leases must have ended. Roster promises 1 s, and at least 20,000 leases per
-/// second. The last 10 s are for a busy machine.
-const GONE_WITHIN: Duration = Duration::from_secs(1 + 5 + 10);
+const RENEW_BATCH_SIZE: usize = 10_000;
+/// The number of leases granted between checks of the elapsed time.
+const GRANT_BATCH_SIZE: usize = 1_000;
+/// The time budget for granting leases.
+const GRANT_BUDGET: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// All leases must expire within this time after their TTL: 1 s of allowed expiry latency, 5 s at the guaranteed rate
+/// of 20,000 leases per second, and 10 s of slack for a busy machine.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(1 + 5 + 10);
 
-/// The minimum number of leases. With fewer, the scenario is skipped.
+/// The scenario is skipped if it can't grant at least this many leases.
 const LEASES_MIN: usize = 50_000;
 
 /// The result of looking up a lease.
@@ -44,8 +44,8 @@ enum LeaseState {
     Unknown,
 }
 
-/// Grants the leases, renews all of them at once, checks that they exist, and waits until all have expired. Meanwhile,
-/// the other clients renew their own leases, which the checkers check.
+/// Grants the leases, renews them all at once, verifies that they exist, and waits for them to expire. The regular
+/// clients keep renewing their own leases, and the checkers verify that those are unaffected.
 pub(crate) async fn expiry_storm(test: &mut TestRun) -> io::Result<()> {
     let leader = test.cluster.wait_leader(Duration::from_secs(20)).await.unwrap_or(0);
     let client = LeasesClient::new(test.cluster.channel(leader));
@@ -53,19 +53,19 @@ pub(crate) async fn expiry_storm(test: &mut TestRun) -> io::Result<()> {
         return Ok(());
     };
     let from = test.recorder.now();
-    let renewing = Instant::now();
+    let renew_started_at = Instant::now();
     let alive = renew(&client, &test.recorder, &ids).await;
-    let renewed = Instant::now();
-    // A sample from the whole range of ids, because the leases end in this order.
-    let mut left: Vec<i64> = ids.iter().copied().step_by(9_973).chain(ids.last().copied()).collect();
+    let renewed_at = Instant::now();
+    // Leases expire in id order, so sample the whole id range.
+    let mut remaining: Vec<i64> = ids.iter().copied().step_by(9_973).chain(ids.last().copied()).collect();
     let mut missing = 0;
-    for &id in &left {
-        missing += usize::from(look(client.clone(), id).await != LeaseState::Exists);
+    for &id in &remaining {
+        missing += usize::from(lease_state(client.clone(), id).await != LeaseState::Exists);
     }
-    if renewing.elapsed() >= TTL {
-        // The first lease may have ended before the last one was renewed, so they don't end together.
-        let why = format!("{} leases were not renewed within one TTL", ids.len());
-        test.findings.count_unsupported("expiry_storm", 1, &why);
+    if renew_started_at.elapsed() >= TTL {
+        // The first lease may have expired before the last was renewed, so this isn't a simultaneous expiry.
+        let reason = format!("{} leases were not renewed within one TTL", ids.len());
+        test.findings.count_unsupported("expiry_storm", 1, &reason);
         return Ok(());
     }
     if alive < ids.len() || missing > 0 {
@@ -73,78 +73,78 @@ pub(crate) async fn expiry_storm(test: &mut TestRun) -> io::Result<()> {
             "of {} leases that were granted and kept alive, {alive} could be renewed; of a sample of {} leases, \
              {missing} were not found",
             ids.len(),
-            left.len()
+            remaining.len()
         );
         test.findings.violation("many-leases-live", description);
     }
     let fault = test.fault("expiry_storm", &[], false, from, "expiry_storm".to_owned());
-    test.wait(TTL.saturating_sub(renewed.elapsed())).await;
-    while !left.is_empty() && renewed.elapsed() < TTL + GONE_WITHIN {
-        let mut still = Vec::new();
-        for id in left {
-            if look(client.clone(), id).await != LeaseState::Gone {
-                still.push(id);
+    test.wait(TTL.saturating_sub(renewed_at.elapsed())).await;
+    while !remaining.is_empty() && renewed_at.elapsed() < TTL + EXPIRY_TIMEOUT {
+        let mut still_alive = Vec::new();
+        for id in remaining {
+            if lease_state(client.clone(), id).await != LeaseState::Gone {
+                still_alive.push(id);
             }
         }
-        left = still;
+        remaining = still_alive;
         test.wait(Duration::from_millis(20)).await;
     }
-    let late = renewed.elapsed().saturating_sub(TTL);
+    let expiry_delay = renewed_at.elapsed().saturating_sub(TTL);
     test.end_fault(fault);
-    if left.is_empty() {
+    if remaining.is_empty() {
         print_detail(&format!(
-            "all leases had ended {:.2} s after their TTL",
-            late.as_secs_f64()
+            "all leases expired within {:.2} s of their deadline",
+            expiry_delay.as_secs_f64()
         ));
     } else {
         let description = format!(
-            "{} leases of the sample still exist {late:?} after their TTL",
-            left.len()
+            "{} sampled leases still exist {expiry_delay:?} after their TTL",
+            remaining.len()
         );
         test.findings.violation("many-leases-end", description);
     }
     Ok(())
 }
 
-/// Grants as many leases as possible within a minute, and renews them so that none expires meanwhile. Returns those
-/// that were acknowledged, or `None` if there are too few, which has been reported.
+/// Grants up to `LEASES` leases within `GRANT_BUDGET`, renewing them along the way. Returns the granted ids. If there
+/// are too few, records that in the findings and returns `None`.
 async fn grant_all(test: &mut TestRun, client: &LeasesClient<Channel>) -> Option<Vec<i64>> {
-    let (began, mut renewed) = (Instant::now(), Instant::now());
-    let (mut ids, mut asked) = (Vec::new(), 0);
-    for first in (FIRST..FIRST + LEASES).step_by(BATCH) {
-        if began.elapsed() > GRANT_MAX {
-            // On a slow machine, fewer leases have to do.
+    let (started_at, mut renewed_at) = (Instant::now(), Instant::now());
+    let (mut ids, mut attempted) = (Vec::new(), 0);
+    for first in (FIRST_LEASE_ID..FIRST_LEASE_ID + LEASES).step_by(GRANT_BATCH_SIZE) {
+        if started_at.elapsed() > GRANT_BUDGET {
+            // The machine is slow. Continue with the leases granted so far.
             break;
         }
-        let batch = (first..FIRST + LEASES).take(BATCH);
+        let batch = (first..FIRST_LEASE_ID + LEASES).take(GRANT_BATCH_SIZE);
         let recorder = test.recorder.clone();
         let grants = batch.map(|id| grant(client.clone(), recorder.clone(), id));
-        let granted: Vec<Option<i64>> = stream::iter(grants).buffer_unordered(AT_ONCE).collect().await;
-        asked += granted.len();
+        let granted: Vec<Option<i64>> = stream::iter(grants).buffer_unordered(GRANT_CONCURRENCY).collect().await;
+        attempted += granted.len();
         ids.extend(granted.into_iter().flatten());
-        if renewed.elapsed() > TTL / 3 {
+        if renewed_at.elapsed() > TTL / 3 {
             renew(client, &test.recorder, &ids).await;
-            renewed = Instant::now();
+            renewed_at = Instant::now();
         }
         test.wait(Duration::ZERO).await;
     }
     print_detail(&format!(
         "{} leases granted in {:.1} s, {} grants failed",
         ids.len(),
-        began.elapsed().as_secs_f64(),
-        asked - ids.len()
+        started_at.elapsed().as_secs_f64(),
+        attempted - ids.len()
     ));
-    if 2 * ids.len() < asked {
+    if 2 * ids.len() < attempted {
         let description = format!(
-            "of {asked} grants without any fault, only {} were acknowledged",
+            "only {} of {attempted} grants were acknowledged, with no faults active",
             ids.len()
         );
         test.findings.violation("many-leases-are-granted", description);
         return None;
     }
     if ids.len() < LEASES_MIN {
-        let why = format!("only {} leases could be granted within {GRANT_MAX:?}", ids.len());
-        test.findings.count_unsupported("expiry_storm", 1, &why);
+        let reason = format!("only {} leases could be granted within {GRANT_BUDGET:?}", ids.len());
+        test.findings.count_unsupported("expiry_storm", 1, &reason);
         return None;
     }
     Some(ids)
@@ -154,14 +154,14 @@ async fn grant_all(test: &mut TestRun, client: &LeasesClient<Channel>) -> Option
 async fn grant(mut client: LeasesClient<Channel>, recorder: Recorder, lease: i64) -> Option<i64> {
     let ttl_ms = TTL_MS;
     let request = Request::Grant { lease, ttl_ms };
-    let mut asked = tonic::Request::new(GrantLeaseRequest {
+    let mut rpc = tonic::Request::new(GrantLeaseRequest {
         lease_id: lease,
         ttl: prost_types::Duration::try_from(TTL).ok(),
         ..Default::default()
     });
-    asked.set_timeout(CALL_MAX);
+    rpc.set_timeout(CALL_TIMEOUT);
     let sent = recorder.now();
-    let answer = match client.grant_lease(asked).await {
+    let answer = match client.grant_lease(rpc).await {
         Ok(granted) => {
             let header = granted.into_inner().header.unwrap_or_default();
             Answer::Done {
@@ -180,14 +180,14 @@ async fn grant(mut client: LeasesClient<Channel>, recorder: Recorder, lease: i64
 /// Renews leases, and returns how many of them were renewed.
 async fn renew(client: &LeasesClient<Channel>, recorder: &Recorder, ids: &[i64]) -> usize {
     let mut alive = 0;
-    for leases in ids.chunks(RENEWED_AT_ONCE) {
-        let mut asked = tonic::Request::new(RenewRequest {
+    for leases in ids.chunks(RENEW_BATCH_SIZE) {
+        let mut rpc = tonic::Request::new(RenewRequest {
             lease_ids: leases.to_vec(),
             ..RenewRequest::default()
         });
-        asked.set_timeout(CALL_MAX);
+        rpc.set_timeout(CALL_TIMEOUT);
         let sent = recorder.now();
-        let answer = match client.clone().renew(asked).await {
+        let answer = match client.clone().renew(rpc).await {
             Ok(answer) => {
                 let answer = answer.into_inner();
                 let header = answer.header.unwrap_or_default();
@@ -207,7 +207,7 @@ async fn renew(client: &LeasesClient<Channel>, recorder: &Recorder, ids: &[i64])
                     .collect();
                 alive += renewed
                     .iter()
-                    .filter(|one| one.outcome == RenewOutcome::Renewed)
+                    .filter(|renewal| renewal.outcome == RenewOutcome::Renewed)
                     .count();
                 Answer::Done {
                     revision: header.revision,
@@ -226,13 +226,13 @@ async fn renew(client: &LeasesClient<Channel>, recorder: &Recorder, ids: &[i64])
     alive
 }
 
-async fn look(mut client: LeasesClient<Channel>, lease_id: i64) -> LeaseState {
-    let mut asked = tonic::Request::new(GetLeaseRequest {
+async fn lease_state(mut client: LeasesClient<Channel>, lease_id: i64) -> LeaseState {
+    let mut rpc = tonic::Request::new(GetLeaseRequest {
         lease_id,
         ..GetLeaseRequest::default()
     });
-    asked.set_timeout(CALL_MAX);
-    match client.get_lease(asked).await {
+    rpc.set_timeout(CALL_TIMEOUT);
+    match client.get_lease(rpc).await {
         Ok(_) => LeaseState::Exists,
         Err(status) if status.code() == Code::NotFound => LeaseState::Gone,
         Err(_) => LeaseState::Unknown,

@@ -1,4 +1,4 @@
-//! Checks that watchers that stop reading can't exhaust the memory of a node.
+//! Checks that stalled watchers can't exhaust a node's memory.
 
 use std::{io, time::Duration};
 
@@ -12,26 +12,26 @@ use crate::processes::test_run::TestRun;
 /// The number of stalled watchers for each node.
 const WATCHERS: usize = 1_500;
 /// The number of watchers that share a connection.
-const ON_ONE_CONNECTION: usize = 100;
+const WATCHERS_PER_CONNECTION: usize = 100;
 /// The maximum resident memory of a node.
 const RESIDENT_MAX_KB: u64 = 700 << 10;
-const STALLED_FOR: Duration = Duration::from_secs(20);
-const OPEN_MAX: Duration = Duration::from_secs(5);
+const STALL_DURATION: Duration = Duration::from_secs(20);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens watches that are never read while many records change. The memory of each node must stay below its limit. The
 /// checkers verify that the other clients are served.
 pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
     let before: Vec<u64> = test.cluster.servers.iter().map(|server| server.resident_kb()).collect();
     let from = test.recorder.now();
-    // The streams are kept but never read. Their flow-control window is small, so that pending data stay in the node.
+    // Keep the streams open but never read them. A small flow-control window forces the backlog to stay on the node.
     let mut stalled = Vec::new();
     for node in test.cluster.all() {
         let address = test.cluster.servers[node].addresses.client;
-        for _ in 0..WATCHERS / ON_ONE_CONNECTION {
+        for _ in 0..WATCHERS / WATCHERS_PER_CONNECTION {
             let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(io::Error::other)?;
             let endpoint = endpoint.initial_stream_window_size(1_024);
             let client = RegistryClient::new(endpoint.connect_lazy());
-            for _ in 0..ON_ONE_CONNECTION {
+            for _ in 0..WATCHERS_PER_CONNECTION {
                 let everything = Selector {
                     scope: Some(Scope::AllServices(true)),
                     ..Selector::default()
@@ -40,32 +40,34 @@ pub(crate) async fn slow_watchers(test: &mut TestRun) -> io::Result<()> {
                     selector: Some(everything),
                     ..WatchRequest::default()
                 };
-                match tokio::time::timeout(OPEN_MAX, client.clone().watch(request)).await {
+                match tokio::time::timeout(OPEN_TIMEOUT, client.clone().watch(request)).await {
                     Ok(Ok(stream)) => stalled.push(stream),
                     Ok(Err(status)) => return Err(io::Error::other(status)),
-                    Err(_elapsed) => return Err(io::Error::other("a watch was not opened within 5 s")),
+                    Err(_elapsed) => return Err(io::Error::other("opening a watch timed out after 5 s")),
                 }
             }
         }
     }
     let fault = test.fault("slow_watchers", &[], false, from, "slow_watchers".to_owned());
-    let mut most = 0;
-    let until = Instant::now() + STALLED_FOR;
+    let mut peak_kb = 0;
+    let until = Instant::now() + STALL_DURATION;
     while Instant::now() < until {
         test.wait(Duration::from_millis(250)).await;
         let used = test.cluster.servers.iter().map(|server| server.resident_kb());
-        most = used.max().unwrap_or_default().max(most);
+        peak_kb = used.max().unwrap_or_default().max(peak_kb);
     }
     let before = before.into_iter().max().unwrap_or_default();
     print_detail(&format!(
-        "{} stalled watchers: a node uses up to {} MB of memory, {} MB before",
+        "{} stalled watchers: peak node memory {} MB (baseline {} MB)",
         stalled.len(),
-        most >> 10,
+        peak_kb >> 10,
         before >> 10
     ));
-    if most > RESIDENT_MAX_KB {
-        test.findings
-            .violation("memory-is-bounded", format!("a node uses {} MB of memory", most >> 10));
+    if peak_kb > RESIDENT_MAX_KB {
+        test.findings.violation(
+            "memory-is-bounded",
+            format!("a node uses {} MB of memory", peak_kb >> 10),
+        );
     }
     drop(stalled);
     test.end_fault(fault);

@@ -16,24 +16,24 @@ use crate::{
     stragglers::{self, Stragglers},
 };
 
-/// The usual file descriptor limit.
-const FILES_USUAL: u64 = 1_024;
+/// The file descriptor limit to restore after a fault.
+const DEFAULT_FILE_LIMIT: u64 = 1_024;
 /// The average interval at which a flapping link changes its state.
-const FLAP_EVERY: Duration = Duration::from_millis(200);
+const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The ratio of all directions of connections to those that are delayed at the same time.
-const DELAYED_ONE_OF: usize = 8;
-/// The duration of such a delay. A node gives up on a connection after 2.5 s of silence, but data that it had sent may
-/// still arrive.
-const LATE: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_millis(3_500);
-const BETWEEN_DELAYS: Duration = Duration::from_millis(100);
-/// The speed at which disks fill up: 80 MiB per second, so the largest one takes 6 s.
+/// One in this many half-connections is delayed at a time.
+const DELAY_ONE_IN: usize = 8;
+/// The range of connection delays. A node abandons a connection after 2.5 s of silence, but data it has already sent
+/// may still arrive.
+const CONNECTION_DELAY: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_millis(3_500);
+const PAUSE_BETWEEN_DELAYS: Duration = Duration::from_millis(100);
+/// The amount added per `FILL_INTERVAL`. At 80 MiB/s, the largest disk fills up in 6 s.
 const FILL_STEP_MIB: usize = 16;
-const FILL_EVERY: Duration = Duration::from_millis(200);
-/// The time within which all disks are full, even on a busy machine.
-pub(super) const FILLED_WITHIN: Duration = Duration::from_secs(9);
+const FILL_INTERVAL: Duration = Duration::from_millis(200);
+/// An upper bound on the time to fill all disks, even on a busy machine.
+pub(super) const FILL_TIME_MAX: Duration = Duration::from_secs(9);
 
-/// Returns whether the error means that this machine can't inject the fault.
+/// Returns true if the error means that this machine can't inject the fault.
 pub(super) fn is_unsupported(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -41,37 +41,32 @@ pub(super) fn is_unsupported(error: &io::Error) -> bool {
     )
 }
 
-/// The task that a fault may need while it is active.
+/// The background task that drives an active fault, if it needs one.
 type FaultTask = Option<AbortOnDropHandle<()>>;
 
-/// Injects a fault into the given nodes. The changes to links, `shaped`, must have been made already.
+/// Injects a fault into the given nodes. The caller must already have applied `changed_links`.
 ///
 /// If this machine can't inject the fault, [`is_unsupported`] is true for the error.
 pub(super) fn inject(
     test: &mut TestRun,
     fault: FaultKind,
     nodes: &[usize],
-    shaped: &[ChangedLink],
+    changed_links: &[ChangedLink],
 ) -> io::Result<FaultTask> {
     let links = test.cluster.network.links().clone();
-    let chance = StdRng::from_rng(&mut test.chance);
+    let rng = StdRng::from_rng(&mut test.rng);
     match fault {
-        FaultKind::Flap(_) => return Ok(Some(spawn(flap(links, shaped.to_vec(), chance)))),
-        FaultKind::DelayConnections { peers } => return Ok(Some(spawn(delay_connections(links, peers, chance)))),
+        FaultKind::Flap(_) => return Ok(Some(spawn(flap(links, changed_links.to_vec(), rng)))),
+        FaultKind::DelayConnections { peers } => return Ok(Some(spawn(delay_connections(links, peers, rng)))),
         FaultKind::Stragglers(_) => {
             let others = test.cluster.all().into_iter().filter(|node| !nodes.contains(node));
             let others = others.map(End::Node).collect();
-            return Ok(Some(spawn(deliver_stragglers(
-                links,
-                End::Node(nodes[0]),
-                others,
-                chance,
-            ))));
+            return Ok(Some(spawn(deliver_stragglers(links, End::Node(nodes[0]), others, rng))));
         }
-        FaultKind::Resets { every_ms, .. } => {
-            let touched = shaped.iter().map(|(link, _)| *link).collect();
-            let every = Duration::from_millis(every_ms);
-            return Ok(Some(spawn(reset(links, touched, every, chance))));
+        FaultKind::Resets { interval_ms, .. } => {
+            let targets = changed_links.iter().map(|(link, _)| *link).collect();
+            let interval = Duration::from_millis(interval_ms);
+            return Ok(Some(spawn(reset(links, targets, interval, rng))));
         }
         FaultKind::FillUp(_) => {
             let disks = nodes.iter().map(|node| test.cluster.servers[*node].disk.ballast());
@@ -84,8 +79,8 @@ pub(super) fn inject(
     match fault {
         FaultKind::Kill(_) => cluster.kill(nodes),
         FaultKind::PowerCut(_) => {
-            if let Some(without) = nodes.iter().find(|node| !cluster.servers[**node].disk.is_image()) {
-                let name = &cluster.servers[*without].name;
+            if let Some(node) = nodes.iter().find(|node| !cluster.servers[**node].disk.is_image()) {
+                let name = &cluster.servers[*node].name;
                 let unsupported = format!("{name} has no disk image");
                 return Err(io::Error::new(io::ErrorKind::Unsupported, unsupported));
             }
@@ -153,10 +148,10 @@ pub(super) fn revert(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> i
             FaultKind::Freeze(_) => server.disk.thaw()?,
             FaultKind::SlowSync { .. } | FaultKind::SyncError(_) => server.untrace(),
             FaultKind::Full { .. } | FaultKind::FillUp(_) => server.disk.empty()?,
-            // This fails if the output goes to a file, but then the fault wasn't injected either.
+            // Ignore the error: it means that the output isn't a pipe, so the fault was never injected.
             FaultKind::Unread(_) => drop(server.set_unread(false)),
             FaultKind::Clock { .. } if test.cluster.launch.fake_clock.is_some() => server.set_clock("+0")?,
-            FaultKind::Files(_) if server.is_running() => server.limit_files(FILES_USUAL)?,
+            FaultKind::Files(_) if server.is_running() => server.limit_files(DEFAULT_FILE_LIMIT)?,
             _ => {}
         }
     }
@@ -167,55 +162,55 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<(
     AbortOnDropHandle::new(tokio::spawn(task))
 }
 
-async fn flap(links: Links, shaped: Vec<ChangedLink>, mut chance: StdRng) {
+async fn flap(links: Links, changed_links: Vec<ChangedLink>, mut rng: StdRng) {
     loop {
-        for (link, _) in &shaped {
+        for (link, _) in &changed_links {
             links.change(*link, |flow| flow.pass = Pass::Held);
         }
-        tokio::time::sleep(about(FLAP_EVERY, &mut chance)).await;
-        for (link, _) in &shaped {
+        tokio::time::sleep(jittered(FLAP_INTERVAL, &mut rng)).await;
+        for (link, _) in &changed_links {
             links.change(*link, |flow| flow.pass = Pass::Open);
         }
-        tokio::time::sleep(about(FLAP_EVERY, &mut chance)).await;
+        tokio::time::sleep(jittered(FLAP_INTERVAL, &mut rng)).await;
     }
 }
 
-async fn delay_connections(links: Links, peers: bool, mut chance: StdRng) {
+async fn delay_connections(links: Links, peers: bool, mut rng: StdRng) {
     loop {
         let between_peers = |from: &End, to: &End| matches!((from, to), (End::Node(_), End::Node(_)));
         let mut halves = links.half_connections(|from, to| between_peers(from, to) == peers);
-        halves.shuffle(&mut chance);
-        let some = halves.len().div_ceil(DELAYED_ONE_OF);
+        halves.shuffle(&mut rng);
+        let count = halves.len().div_ceil(DELAY_ONE_IN);
         let delayed: Vec<_> = halves
-            .drain(..some)
+            .drain(..count)
             .map(|half| links.override_flow(half, Flow::held_in_pieces()))
             .collect();
-        tokio::time::sleep(chance.random_range(LATE)).await;
+        tokio::time::sleep(rng.random_range(CONNECTION_DELAY)).await;
         drop(delayed);
-        tokio::time::sleep(about(BETWEEN_DELAYS, &mut chance)).await;
+        tokio::time::sleep(jittered(PAUSE_BETWEEN_DELAYS, &mut rng)).await;
     }
 }
 
-/// Fills disks step by step. Stops when all are full, so that the nodes can use the space that they free after that.
+/// Fills the disks gradually. Stops once all are full, so that the nodes can reuse any space they free later.
 async fn fill_up(disks: Vec<Ballast>) {
     let free = |disk: &Ballast| disk.free_bytes().unwrap_or(0);
     let before: Vec<u64> = disks.iter().map(free).collect();
     for mib in (0..).step_by(FILL_STEP_MIB) {
-        let left: Vec<u64> = before.iter().map(|free| free.saturating_sub(mib << 20)).collect();
-        for (disk, left) in disks.iter().zip(&left) {
-            // This may fail because the node writes at the same time. The next step makes up for it.
-            let _filled = tokio::task::block_in_place(|| disk.fill(*left));
+        let remaining: Vec<u64> = before.iter().map(|free| free.saturating_sub(mib << 20)).collect();
+        for (disk, remaining) in disks.iter().zip(&remaining) {
+            // This races with the node's own writes and may fail. The next iteration catches up.
+            let _filled = tokio::task::block_in_place(|| disk.fill(*remaining));
         }
-        if left.iter().all(|left| *left == 0) {
+        if remaining.iter().all(|remaining| *remaining == 0) {
             return;
         }
-        tokio::time::sleep(FILL_EVERY).await;
+        tokio::time::sleep(FILL_INTERVAL).await;
     }
 }
 
-async fn deliver_stragglers(links: Links, node: End, others: Vec<End>, mut chance: StdRng) {
+async fn deliver_stragglers(links: Links, node: End, others: Vec<End>, mut rng: StdRng) {
     let started_at = Instant::now();
-    let mut stragglers = Stragglers::begin(&links, &node, &others, &mut chance);
+    let mut stragglers = Stragglers::begin(&links, &node, &others, &mut rng);
     while let Some(at) = stragglers.next_at() {
         tokio::time::sleep_until(started_at + at).await;
         stragglers.advance(started_at.elapsed());
@@ -223,16 +218,16 @@ async fn deliver_stragglers(links: Links, node: End, others: Vec<End>, mut chanc
     tokio::time::sleep_until(started_at + stragglers::DURATION).await;
 }
 
-async fn reset(links: Links, touched: Vec<(End, End)>, every: Duration, mut chance: StdRng) {
+async fn reset(links: Links, targets: Vec<(End, End)>, interval: Duration, mut rng: StdRng) {
     loop {
-        for link in &touched {
+        for link in &targets {
             links.change(*link, |flow| flow.resets += 1);
         }
-        tokio::time::sleep(about(every, &mut chance)).await;
+        tokio::time::sleep(jittered(interval, &mut rng)).await;
     }
 }
 
 /// Returns a random duration between 50 % and 150 % of `duration`.
-fn about(duration: Duration, chance: &mut StdRng) -> Duration {
-    duration.mul_f64(chance.random_range(0.5..1.5))
+fn jittered(duration: Duration, rng: &mut StdRng) -> Duration {
+    duration.mul_f64(rng.random_range(0.5..1.5))
 }

@@ -19,12 +19,12 @@ use super::{
 };
 use crate::history::RunNanos;
 
-/// The time within which a node whose disk was frozen for too long exits after the disk has been thawed.
-const AFTER_THAWING: Duration = Duration::from_millis(1_500);
-/// The time within which a restarted node must return its status. It may have to replay its log first.
-const BACK_MAX: Duration = Duration::from_secs(20);
-/// The maximum time to wait for a leader and for nodes that the fault can hit.
-const TARGET_MAX: Duration = Duration::from_secs(15);
+/// A node exits if its disk was frozen for too long. This is how long to wait for that exit after thawing the disk.
+const THAW_EXIT_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The timeout for a restarted node to report its status. It may have to replay its log first.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout for finding a leader and suitable target nodes.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The nodes that a fault hits.
@@ -32,15 +32,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) enum Targets {
     /// The current leader.
     Leader,
-    /// A random node that doesn't lead.
+    /// A random follower.
     Follower,
-    /// All nodes that don't lead.
+    /// All followers.
     Followers,
     /// The given number of random nodes.
     Any(usize),
-    /// The leader and random other nodes, the given number in total.
+    /// The given number of nodes: the leader plus random followers.
     WithLeader(usize),
-    /// Random nodes, just enough that the others are no quorum.
+    /// Just enough random nodes to break quorum.
     Quorum,
     /// All nodes.
     All,
@@ -51,16 +51,24 @@ pub(crate) enum Targets {
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum FaultKind {
-    /// Kills nodes with SIGKILL, and restarts them at the end.
+    /// Kills nodes with SIGKILL. Reverting restarts them.
     Kill(Targets),
-    /// Stops nodes with SIGTERM, and restarts them at the end.
+    /// Stops nodes with SIGTERM. Reverting restarts them.
     Stop(Targets),
-    /// Pauses nodes with SIGSTOP, and lets them continue at the end.
+    /// Pauses nodes with SIGSTOP. Reverting resumes them.
     Pause(Targets),
-    /// Blocks all traffic between these nodes and the others; with `clients`, also between these nodes and clients.
-    Isolate { whom: Targets, pass: Pass, clients: bool },
-    /// Blocks what a node sends to the others (`outward`), or what they send to it.
-    OneWay { whom: Targets, outward: bool, pass: Pass },
+    /// Partitions the targets from the other nodes, and also from clients if `clients` is true.
+    Isolate {
+        targets: Targets,
+        pass: Pass,
+        clients: bool,
+    },
+    /// Blocks a node's outgoing peer traffic if `outward` is true, or else its incoming peer traffic.
+    OneWay {
+        targets: Targets,
+        outward: bool,
+        pass: Pass,
+    },
     /// Blocks all traffic between two groups of nodes. One node still reaches both.
     Bridge,
     /// Lets each node reach only its two neighbours.
@@ -69,33 +77,32 @@ pub(crate) enum FaultKind {
     Flap(Targets),
     /// Delays all traffic between nodes.
     Delay { delay_ms: u64, jitter_ms: u64 },
-    /// Holds back the data of some connections for a while, between nodes or from clients, while other connections
-    /// work.
+    /// Stalls a random subset of connections: peer connections if `peers` is true, or else client connections.
     DelayConnections { peers: bool },
-    /// Cuts a node off from the others, except that old messages arrive late, one connection after another.
+    /// Isolates a node, then delivers its old messages late, one connection at a time.
     Stragglers(Targets),
     /// Limits the bandwidth of a node's links.
-    Throttle { whom: Targets, bytes_per_s: u64 },
-    /// Resets all connections repeatedly, between nodes or from clients.
-    Resets { every_ms: u64, peers: bool },
-    /// Drops everything that clients send to nodes (`outward`), or everything that nodes send to clients.
-    DeafClients { outward: bool },
+    Throttle { targets: Targets, bytes_per_s: u64 },
+    /// Repeatedly resets all peer connections if `peers` is true, or else all client connections.
+    Resets { interval_ms: u64, peers: bool },
+    /// Drops all client requests if `outward` is true, or else all responses.
+    ClientBlackhole { outward: bool },
     /// Blocks all writes and syncs of a disk.
     Freeze(Targets),
     /// Delays every sync.
-    SlowSync { whom: Targets, delay_ms: u64 },
+    SlowSync { targets: Targets, delay_ms: u64 },
     /// Makes every sync fail. The node must exit.
     SyncError(Targets),
     /// Kills nodes with SIGKILL, and discards all data that they haven't synced.
     PowerCut(Targets),
-    /// Fills a disk except for the given free space.
-    Full { whom: Targets, leave_mib: u64 },
+    /// Fills a disk, leaving `leave_mib` MiB free.
+    Full { targets: Targets, leave_mib: u64 },
     /// Fills disks of different sizes at the same speed until all are full.
     FillUp(Targets),
-    /// Stops reading the pipe into which a node logs.
+    /// Stops draining a node's log output pipe.
     Unread(Targets),
     /// Changes the wall clock by the given number of hours.
-    Clock { whom: Targets, hours: i32 },
+    Clock { targets: Targets, hours: i32 },
     /// Prevents a node from opening more files.
     Files(Targets),
 }
@@ -117,7 +124,7 @@ impl FaultKind {
             Self::Throttle { .. } => "throttle",
             Self::Resets { peers: true, .. } => "resets",
             Self::Resets { peers: false, .. } => "client_resets",
-            Self::DeafClients { .. } => "client_hole",
+            Self::ClientBlackhole { .. } => "client_hole",
             Self::Freeze(Targets::Quorum | Targets::All) => FROZEN_QUORUM,
             Self::Freeze(_) => "disk_frozen",
             Self::SlowSync { .. } => "slow_sync",
@@ -130,8 +137,9 @@ impl FaultKind {
         }
     }
 
-    /// Returns whether no other such fault may hit the same nodes. For example, a killed node can't be paused.
-    pub(crate) fn excludes_others(self) -> bool {
+    /// Returns true if the fault needs its nodes to itself, so that no other exclusive fault may target them. For
+    /// example, a killed node can't be paused.
+    pub(crate) fn is_exclusive(self) -> bool {
         matches!(
             self,
             Self::Kill(_)
@@ -149,7 +157,7 @@ impl FaultKind {
         )
     }
 
-    /// Returns whether the fault counts only if it hits the leader.
+    /// Returns true if the fault must hit the leader.
     pub(crate) fn needs_leader(self) -> bool {
         matches!(self.targets(), Targets::Leader | Targets::WithLeader(_))
     }
@@ -160,26 +168,26 @@ impl FaultKind {
             Self::Kill(targets)
             | Self::Stop(targets)
             | Self::Pause(targets)
-            | Self::Isolate { whom: targets, .. }
-            | Self::OneWay { whom: targets, .. }
+            | Self::Isolate { targets, .. }
+            | Self::OneWay { targets, .. }
             | Self::Flap(targets)
             | Self::Stragglers(targets)
-            | Self::Throttle { whom: targets, .. }
+            | Self::Throttle { targets, .. }
             | Self::Freeze(targets)
-            | Self::SlowSync { whom: targets, .. }
+            | Self::SlowSync { targets, .. }
             | Self::SyncError(targets)
             | Self::PowerCut(targets)
-            | Self::Full { whom: targets, .. }
+            | Self::Full { targets, .. }
             | Self::FillUp(targets)
             | Self::Unread(targets)
-            | Self::Clock { whom: targets, .. }
+            | Self::Clock { targets, .. }
             | Self::Files(targets) => targets,
             Self::Bridge
             | Self::Ring
             | Self::Delay { .. }
             | Self::DelayConnections { .. }
             | Self::Resets { .. }
-            | Self::DeafClients { .. } => Targets::All,
+            | Self::ClientBlackhole { .. } => Targets::All,
         }
     }
 }
@@ -194,7 +202,7 @@ impl fmt::Display for FaultKind {
 pub(crate) enum InjectionResult {
     /// The fault is active.
     ActiveFault(ActiveFault),
-    /// There was no node to hit: there is no leader, or other faults have hit all candidates.
+    /// No target is available: there is no leader, or all candidates are affected by other faults.
     NoTarget,
     /// This machine can't inject the fault, for the given reason. Nothing was changed.
     Unsupported(String),
@@ -204,10 +212,10 @@ pub(crate) enum InjectionResult {
 pub(crate) struct ActiveFault {
     fault_kind: FaultKind,
     nodes: Vec<usize>,
-    /// The number with which the changes to links can be reverted.
-    shape: u64,
+    /// The id to pass to [`TestRun::restore_links`].
+    link_change_id: u64,
     fault: OpenFault,
-    begun: Instant,
+    started_at: Instant,
     from: RunNanos,
     /// The task that keeps changing links or filling disks, if the fault needs one.
     _task: Option<AbortOnDropHandle<()>>,
@@ -219,10 +227,10 @@ impl ActiveFault {
         &self.nodes
     }
 
-    /// Returns whether two faults can't overlap. A fault that blocks and restores links repeatedly must be the only one
-    /// that changes them.
+    /// Returns true if `other` must not overlap with this fault. A fault that toggles links can't be combined with any
+    /// other fault that changes links.
     pub(crate) fn excludes(&self, other: FaultKind) -> bool {
-        let alternates = |fault_kind| matches!(fault_kind, FaultKind::Flap(_) | FaultKind::Stragglers(_));
+        let toggles_links = |fault_kind| matches!(fault_kind, FaultKind::Flap(_) | FaultKind::Stragglers(_));
         let changes_links = |fault_kind| {
             matches!(
                 fault_kind,
@@ -238,7 +246,8 @@ impl ActiveFault {
                     | FaultKind::Resets { peers: true, .. }
             )
         };
-        (alternates(self.fault_kind) && changes_links(other)) || (changes_links(self.fault_kind) && alternates(other))
+        (toggles_links(self.fault_kind) && changes_links(other))
+            || (changes_links(self.fault_kind) && toggles_links(other))
     }
 
     /// Returns the fault.
@@ -246,22 +255,22 @@ impl ActiveFault {
         self.fault_kind
     }
 
-    /// Waits for a leader and for nodes that the fault can hit, and injects it.
+    /// Waits for a leader and suitable target nodes, then injects the fault.
     pub(crate) async fn inject_when_possible(test: &mut TestRun, fault_kind: FaultKind) -> io::Result<InjectionResult> {
-        let deadline = Instant::now() + TARGET_MAX;
+        let deadline = Instant::now() + TARGET_TIMEOUT;
         while test.cluster.leader().await.is_none() && Instant::now() < deadline {
             test.wait(POLL_INTERVAL).await;
         }
         loop {
-            let begun = Self::inject(test, fault_kind).await?;
-            if !matches!(begun, InjectionResult::NoTarget) || Instant::now() >= deadline {
-                return Ok(begun);
+            let result = Self::inject(test, fault_kind).await?;
+            if !matches!(result, InjectionResult::NoTarget) || Instant::now() >= deadline {
+                return Ok(result);
             }
             test.wait(POLL_INTERVAL).await;
         }
     }
 
-    /// Injects a fault if that is possible now.
+    /// Tries to inject a fault without waiting for a target.
     pub(crate) async fn inject(test: &mut TestRun, fault_kind: FaultKind) -> io::Result<InjectionResult> {
         let leader = test.cluster.leader().await;
         let nodes = choose(test, fault_kind, leader);
@@ -269,13 +278,13 @@ impl ActiveFault {
             return Ok(InjectionResult::NoTarget);
         }
         let links = shape::links(test, fault_kind, &nodes);
-        let (from, begun) = (test.recorder.now(), Instant::now());
-        let shape = test.change_links(links.clone());
-        let done = apply::inject(test, fault_kind, &nodes, &links);
-        let keeps_at_it = match done {
+        let (from, started_at) = (test.recorder.now(), Instant::now());
+        let link_change_id = test.change_links(links.clone());
+        let result = apply::inject(test, fault_kind, &nodes, &links);
+        let task = match result {
             Ok(task) => task,
             Err(error) if apply::is_unsupported(&error) => {
-                test.restore_links(shape);
+                test.restore_links(link_change_id);
                 apply::revert(test, fault_kind, &nodes)?;
                 return Ok(InjectionResult::Unsupported(error.to_string()));
             }
@@ -292,39 +301,39 @@ impl ActiveFault {
             | FaultKind::Delay { .. }
             | FaultKind::DelayConnections { .. }
             | FaultKind::Resets { .. }
-            | FaultKind::DeafClients { .. } => false,
+            | FaultKind::ClientBlackhole { .. } => false,
             _ => leader.is_some_and(|leader| nodes.contains(&leader)),
         };
         let kind = match fault_kind {
-            // Together with disks that are already frozen, these may leave no majority that can write.
+            // Counting disks that were already frozen, there is no longer a majority that can write.
             FaultKind::Freeze(_) if !test.cluster.majority_can_write() => FROZEN_QUORUM,
             _ => fault_kind.kind(),
         };
-        let holds_since = match fault_kind {
+        let effective_from = match fault_kind {
             // Freezing several disks takes a while. Until the last one is frozen, writes may still be acknowledged.
             _ if kind == FROZEN_QUORUM => test.record_injection_time("disk_freezing", &nodes, from),
             // A node may take seconds to stop, and can vote until then.
             FaultKind::Stop(_) => test.record_injection_time("stopping", &nodes, from),
             _ => from,
         };
-        // A node must work as usual while nobody reads its log, so the checkers must not treat it as hit.
+        // A node must keep working while its output isn't being read, so don't report it to the checkers as faulty.
         let hit: &[usize] = if matches!(fault_kind, FaultKind::Unread(_)) {
             &[]
         } else {
             &nodes
         };
-        let fault = test.fault(kind, hit, hit_leader, holds_since, fault_kind.to_string());
+        let fault = test.fault(kind, hit, hit_leader, effective_from, fault_kind.to_string());
         if matches!(fault_kind, FaultKind::Isolate { clients: true, .. }) {
             test.mark_clients_isolated(&fault);
         }
         Ok(InjectionResult::ActiveFault(Self {
             fault_kind,
             nodes,
-            shape,
+            link_change_id,
             fault,
-            begun,
+            started_at,
             from,
-            _task: keeps_at_it,
+            _task: task,
         }))
     }
 
@@ -334,35 +343,35 @@ impl ActiveFault {
         self.check_full_disk(test).await;
         self.check_unread_log(test).await;
         let before = test.recorder.now();
-        test.restore_links(self.shape);
-        let held: &[usize] = if self.fault_kind.excludes_others() {
+        test.restore_links(self.link_change_id);
+        let exclusive_nodes: &[usize] = if self.fault_kind.is_exclusive() {
             &self.nodes
         } else {
             &[]
         };
-        for &node in held {
+        for &node in exclusive_nodes {
             match self.fault_kind {
                 FaultKind::SlowSync { .. } => self.check_slow_sync(test, node),
                 FaultKind::SyncError(_) => self.check_failed_sync(test, node),
                 _ => {}
             }
         }
-        // Revert it on all nodes before doing anything else, because there may be a majority as soon as the first one
-        // works.
-        apply::revert(test, self.fault_kind, held)?;
+        // Revert the fault on all nodes before doing anything else, because the first node to recover may already
+        // restore the majority.
+        apply::revert(test, self.fault_kind, exclusive_nodes)?;
         test.note_restored_majority(before);
         let mut started = Vec::new();
-        for &node in held {
-            if self.start_again(test, node)? {
+        for &node in exclusive_nodes {
+            if self.restart_if_exited(test, node)? {
                 started.push(node);
             }
         }
         test.note_restored_majority(before);
         for node in started {
-            if !test.wait_status(node, BACK_MAX).await {
+            if !test.wait_status(node, RESTART_TIMEOUT).await {
                 let server = &test.cluster.servers[node];
                 let description = format!(
-                    "{} did not answer after {}: {}",
+                    "{} did not respond after {}: {}",
                     server.name,
                     self.fault_kind,
                     server.log_tail()
@@ -374,12 +383,12 @@ impl ActiveFault {
         Ok(())
     }
 
-    /// Restarts the node if it has ended, and returns whether that was so.
-    fn start_again(&self, test: &mut TestRun, node: usize) -> io::Result<bool> {
+    /// Restarts the node if it has exited. Returns true if it was restarted.
+    fn restart_if_exited(&self, test: &mut TestRun, node: usize) -> io::Result<bool> {
         let server = &mut test.cluster.servers[node];
         if matches!(self.fault_kind, FaultKind::Freeze(_)) {
-            // A node that wants to exit can't do so while its writes are blocked.
-            server.wait_for_exit(AFTER_THAWING);
+            // A node can't exit while its writes are blocked, so give it time to exit now that the disk is thawed.
+            server.wait_for_exit(THAW_EXIT_TIMEOUT);
         }
         server.may_exit = false;
         if server.is_running() {
@@ -392,22 +401,22 @@ impl ActiveFault {
 }
 
 fn choose(test: &mut TestRun, fault_kind: FaultKind, leader: Option<usize>) -> Vec<usize> {
-    let busy = if fault_kind.excludes_others() {
+    let busy = if fault_kind.is_exclusive() {
         test.busy.clone()
     } else {
         BTreeSet::new()
     };
     let mut all = test.cluster.all();
     let size = all.len();
-    all.shuffle(&mut test.chance);
-    // Two faults that exclude each other must not hit the same node.
+    all.shuffle(&mut test.rng);
+    // Skip nodes that are already affected by an exclusive fault.
     all.retain(|node| !busy.contains(node));
     let others = |all: &[usize]| -> Vec<usize> { all.iter().copied().filter(|node| Some(*node) != leader).collect() };
     match fault_kind.targets() {
         Targets::All => (0..size).filter(|node| !busy.contains(node)).collect(),
         Targets::Quorum => all.into_iter().take(size - test.cluster.quorum() + 1).collect(),
         Targets::Node(node) => vec![node],
-        // These need a known leader.
+        // These targets can't be resolved without a leader.
         Targets::Leader | Targets::Follower | Targets::Followers | Targets::WithLeader(_) if leader.is_none() => {
             Vec::new()
         }

@@ -4,40 +4,40 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{ActiveFault, FaultKind, apply::FILLED_WITHIN};
+use super::{ActiveFault, FaultKind, apply::FILL_TIME_MAX};
 use crate::{
     history::{Answer, Call, Request, RunNanos},
     processes::{gaps::has_renewed, test_run::TestRun},
 };
 
-/// The time within which a failed sync must have ended the node.
-const SYNC_ERROR_MAX: Duration = Duration::from_secs(15);
-/// The time within which a node must react to a full disk. It checks the free space every second.
-const NOTICED_WITHIN: Duration = Duration::from_secs(2);
-/// The log message of a node when its disk becomes full.
+/// The timeout for a node to exit after a failed fsync.
+const SYNC_ERROR_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time allowed for a node to detect a full disk. Nodes check their free space once a second.
+const DETECTION_TIME: Duration = Duration::from_secs(2);
+/// The message a node logs when its disk fills up.
 const LOW_SPACE: &str = "low disk space: delete files";
-/// The log message of a node when there is enough free space again.
-const ENOUGH_AGAIN: &str = "disk space recovered";
-/// The error reason with which registrations are rejected.
-const REFUSED: &str = "DISK_FULL";
+/// The message a node logs when it has enough free space again.
+const SPACE_RECOVERED: &str = "disk space recovered";
+/// The error reason for registrations rejected because of a full disk.
+const DISK_FULL: &str = "DISK_FULL";
 /// The counter of log lines that were dropped because nobody read them.
 const LINES_DROPPED: &str = "roster_log_lines_dropped_total";
-/// The time within which a node drops another line if nobody reads its log.
-const DROPPED_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout for the dropped lines counter to increase while a node's output isn't being read.
+const LINE_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time for which a disk must stay full after the nodes have reacted, so that enough clients notice.
-const JUDGED_FOR: Duration = Duration::from_millis(1_500);
+/// After the nodes detect a full disk, it must stay full at least this long for enough client calls to be affected.
+const OBSERVATION_TIME_MIN: Duration = Duration::from_millis(1_500);
 
 impl ActiveFault {
     /// Checks that at least one sync failed, and that the node then exited with an error.
     pub(super) fn check_failed_sync(&self, test: &mut TestRun, node: usize) {
         let server = &mut test.cluster.servers[node];
-        let ended = server.wait_for_exit(SYNC_ERROR_MAX);
-        // strace's output is complete after it has ended.
+        let exit_status = server.wait_for_exit(SYNC_ERROR_EXIT_TIMEOUT);
+        // Stop strace first, so that its output is complete.
         server.untrace();
-        let (met, name, output) = (server.injection_had_effect(), server.name.clone(), server.log_tail());
+        let (sync_failed, name, output) = (server.injection_had_effect(), server.name.clone(), server.log_tail());
         test.cluster.kill(&[node]);
-        let told = match (met, ended) {
+        let description = match (sync_failed, exit_status) {
             (true, None) => format!("{name} kept running after a failed fsync: {output}"),
             (true, Some(status)) if status.success() => {
                 format!("{name} reported success ({status}) after a failed fsync: {output}")
@@ -51,7 +51,7 @@ impl ActiveFault {
                 return;
             }
         };
-        test.findings.violation("fsync-error-ends-the-node", told);
+        test.findings.violation("fsync-error-ends-the-node", description);
     }
 
     /// Checks that at least one sync was delayed.
@@ -63,15 +63,16 @@ impl ActiveFault {
         }
     }
 
-    /// Checks that the nodes drop log lines. Otherwise, the pipe wasn't full.
+    /// Checks that the nodes are dropping log lines. If they aren't, the pipe never filled and the fault had no effect.
     pub(super) async fn check_unread_log(&self, test: &mut TestRun) {
         if !matches!(self.fault_kind, FaultKind::Unread(_)) {
             return;
         }
         for &node in &self.nodes {
-            let deadline = Instant::now() + DROPPED_WITHIN;
+            let deadline = Instant::now() + LINE_DROP_TIMEOUT;
             let dropped = test.cluster.counter(node, LINES_DROPPED).await;
-            // If a node doesn't respond, its log may be blocking it. The checkers must detect that.
+            // An unresponsive node may be blocked on logging. Keep the fault in that case and let the checkers report
+            // it.
             while dropped.is_some() && test.cluster.counter(node, LINES_DROPPED).await == dropped {
                 if Instant::now() > deadline {
                     return test.discard_fault(&self.fault, "no log lines were dropped");
@@ -83,26 +84,26 @@ impl ActiveFault {
 
     /// Checks that nodes with a full disk report it and don't exit.
     ///
-    /// If too few nodes for a quorum have free space, registrations must be rejected, while renewals and removals still
-    /// work. Otherwise, all calls must work.
+    /// If less than a quorum of nodes has free space, registrations must be rejected while renewals and removals keep
+    /// working. If a quorum has space, all calls must work.
     pub(super) async fn check_full_disk(&self, test: &mut TestRun) {
         let full_after = match self.fault_kind {
-            FaultKind::Full { .. } => NOTICED_WITHIN,
-            FaultKind::FillUp(_) => FILLED_WITHIN + NOTICED_WITHIN,
+            FaultKind::Full { .. } => DETECTION_TIME,
+            FaultKind::FillUp(_) => FILL_TIME_MAX + DETECTION_TIME,
             _ => return,
         };
-        let held = self.begun.elapsed();
-        if held <= full_after + JUDGED_FOR {
+        let elapsed = self.started_at.elapsed();
+        if elapsed <= full_after + OBSERVATION_TIME_MIN {
             return;
         }
         for &node in &self.nodes {
             let server = &test.cluster.servers[node];
-            // A node logs this only when the state changes, and it may not have noticed that an earlier full disk was
-            // emptied.
+            // Search the whole log. A node logs only state changes, so if it never saw the disk recover from an earlier
+            // fault, it won't log the warning again.
             let output = server.log();
-            if output.rfind(LOW_SPACE) <= output.rfind(ENOUGH_AGAIN) {
+            if output.rfind(LOW_SPACE) <= output.rfind(SPACE_RECOVERED) {
                 let description = format!(
-                    "{} did not report within {held:?} that its disk is full: {}",
+                    "{} did not report within {elapsed:?} that its disk is full: {}",
                     server.name,
                     server.log_tail()
                 );
@@ -112,56 +113,60 @@ impl ActiveFault {
         if !test.is_only_fault(&self.fault) {
             return;
         }
-        let with_room = test.cluster.servers.len() - self.nodes.len();
-        let quorum_is_full = with_room < test.cluster.quorum();
-        let noticed = self.from + u64::try_from(full_after.as_nanos()).unwrap_or(u64::MAX);
+        let nodes_with_space = test.cluster.servers.len() - self.nodes.len();
+        let quorum_is_full = nodes_with_space < test.cluster.quorum();
+        let detected_at = self.from + u64::try_from(full_after.as_nanos()).unwrap_or(u64::MAX);
         let (rejected, accepted) = test.recorder.with_history(|history| {
             (
-                history.calls.iter().any(|call| is_refused(call, noticed)),
+                history.calls.iter().any(|call| is_refused(call, detected_at)),
                 history
                     .calls
                     .iter()
-                    .any(|call| shows_progress(call, noticed, quorum_is_full)),
+                    .any(|call| shows_progress(call, detected_at, quorum_is_full)),
             )
         });
         if quorum_is_full && !rejected {
             let description = format!(
-                "{}: no registration was rejected, although no quorum has free disk space",
+                "{}: no registration was rejected, although less than a quorum has free disk space",
                 self.fault_kind
             );
             test.findings.violation("full-disk-refuses-registrations", description);
         }
         if !accepted {
-            let what = if quorum_is_full {
+            let operation = if quorum_is_full {
                 "renewal or removal"
             } else {
                 "registration"
             };
-            let description = format!("{}: no {what} succeeded for {:?}", self.fault_kind, held - full_after);
+            let description = format!(
+                "{}: no {operation} succeeded for {:?}",
+                self.fault_kind,
+                elapsed - full_after
+            );
             test.findings.violation("full-disk-keeps-serving", description);
         }
     }
 }
 
 fn is_refused(call: &Call, from: RunNanos) -> bool {
-    call.sent >= from && matches!(&call.answer, Answer::Failed { reason } if reason == REFUSED)
+    call.sent >= from && matches!(&call.answer, Answer::Failed { reason } if reason == DISK_FULL)
 }
 
-/// Returns whether a call shows that the cluster still serves requests: a successful registration, or with `no_room`, a
-/// successful renewal or removal. Calls that were sent before `from` don't count.
-fn shows_progress(call: &Call, from: RunNanos, no_room: bool) -> bool {
+/// Returns true if a call shows that the cluster is still serving: a successful registration or, if `quorum_is_full`, a
+/// successful renewal or removal. Ignores calls sent before `from`.
+fn shows_progress(call: &Call, from: RunNanos, quorum_is_full: bool) -> bool {
     let renews = matches!(call.request, Request::Renew { .. });
-    let shrinks = renews || matches!(call.request, Request::Revoke { .. } | Request::Deregister { .. });
-    let fits = if no_room {
-        shrinks
+    let allowed_when_full = renews || matches!(call.request, Request::Revoke { .. } | Request::Deregister { .. });
+    let is_relevant = if quorum_is_full {
+        allowed_when_full
     } else {
         matches!(call.request, Request::Register { .. })
     };
-    // The response to a renewal may say that it had no effect.
+    // A Renew call can succeed without renewing any lease, so check its outcomes.
     let accepted = if renews {
         has_renewed(&call.answer)
     } else {
         matches!(call.answer, Answer::Done { .. })
     };
-    fits && accepted && call.sent >= from
+    is_relevant && accepted && call.sent >= from
 }

@@ -10,20 +10,25 @@ use crate::processes::{
     test_run::TestRun,
 };
 
-/// A link, which leads in one direction, and its new state.
+/// A directed link and its new state.
 pub(crate) type ChangedLink = ((End, End), Flow);
 
-/// Returns the links that a fault changes. `nodes` are the nodes that it hits.
+/// Returns the link changes for a fault that targets `nodes`.
 pub(super) fn links(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Vec<ChangedLink> {
     let size = test.cluster.servers.len();
     let others: Vec<usize> = (0..size).filter(|node| !nodes.contains(node)).collect();
     let clients = test.cluster.clients();
     match fault {
-        FaultKind::Isolate { pass, clients: too, .. } => {
-            let peers = between(nodes, &others).flat_map(|(a, b)| both(End::Node(a), End::Node(b), &blocked(pass)));
-            let clients = to_clients(nodes, if too { clients } else { 0 });
+        FaultKind::Isolate {
+            pass,
+            clients: isolate_clients,
+            ..
+        } => {
+            let peers =
+                between(nodes, &others).flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(pass)));
+            let clients = to_clients(nodes, if isolate_clients { clients } else { 0 });
             peers
-                .chain(clients.flat_map(|(node, client)| both(node, client, &blocked(pass))))
+                .chain(clients.flat_map(|(node, client)| both_directions(node, client, &blocked(pass))))
                 .collect()
         }
         FaultKind::OneWay { outward, pass, .. } => between(nodes, &others)
@@ -36,16 +41,16 @@ pub(super) fn links(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Ve
                 ..Flow::default()
             };
             between(nodes, &others)
-                .flat_map(|(a, b)| both(End::Node(a), End::Node(b), &flapping))
+                .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &flapping))
                 .collect()
         }
         FaultKind::Throttle { bytes_per_s, .. } => {
-            let narrow = Flow {
+            let throttled = Flow {
                 bytes_per_s: Some(bytes_per_s),
                 ..Flow::default()
             };
             between(nodes, &others)
-                .flat_map(|(a, b)| both(End::Node(a), End::Node(b), &narrow))
+                .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &throttled))
                 .collect()
         }
         FaultKind::Bridge => bridge(test, size),
@@ -62,7 +67,7 @@ pub(super) fn links(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Ve
         FaultKind::Resets { peers: false, .. } => to_clients(nodes, clients)
             .map(|(node, client)| ((client, node), Flow::default()))
             .collect(),
-        FaultKind::DeafClients { outward } => to_clients(nodes, clients)
+        FaultKind::ClientBlackhole { outward } => to_clients(nodes, clients)
             .map(|(node, client)| if outward { (client, node) } else { (node, client) })
             .map(|link| (link, blocked(Pass::Dropped)))
             .collect(),
@@ -73,23 +78,23 @@ pub(super) fn links(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Ve
 /// Separates two halves of the cluster, but lets one node reach both.
 fn bridge(test: &mut TestRun, size: usize) -> Vec<ChangedLink> {
     let mut order: Vec<usize> = (0..size).collect();
-    order.shuffle(&mut test.chance);
+    order.shuffle(&mut test.rng);
     let half = (size - 1) / 2;
     between(&order[..half], &order[half..size - 1])
-        .flat_map(|(a, b)| both(End::Node(a), End::Node(b), &blocked(Pass::Held)))
+        .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(Pass::Held)))
         .collect()
 }
 
 fn ring(size: usize) -> Vec<ChangedLink> {
     let neighbours = |a: usize, b: usize| {
-        // In a ring of three nodes, all are neighbours. One link is removed, so that there is a fault.
-        let next = b - a == 1 || b - a == size - 1;
-        next && (size != 3 || (a, b) != (0, 1))
+        // A ring of three nodes is fully connected, so remove one link to give the fault an effect.
+        let adjacent = b - a == 1 || b - a == size - 1;
+        adjacent && (size != 3 || (a, b) != (0, 1))
     };
     (0..size)
         .flat_map(|a| (a + 1..size).map(move |b| (a, b)))
         .filter(|&(a, b)| !neighbours(a, b))
-        .flat_map(|(a, b)| both(End::Node(a), End::Node(b), &blocked(Pass::Held)))
+        .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(Pass::Held)))
         .collect()
 }
 
@@ -100,12 +105,12 @@ fn blocked(pass: Pass) -> Flow {
     }
 }
 
-fn both(a: End, b: End, flow: &Flow) -> [ChangedLink; 2] {
+fn both_directions(a: End, b: End, flow: &Flow) -> [ChangedLink; 2] {
     [((a, b), flow.clone()), ((b, a), flow.clone())]
 }
 
-fn between<'a>(some: &'a [usize], others: &'a [usize]) -> impl Iterator<Item = (usize, usize)> + 'a {
-    some.iter().flat_map(move |&a| others.iter().map(move |&b| (a, b)))
+fn between<'a>(nodes: &'a [usize], others: &'a [usize]) -> impl Iterator<Item = (usize, usize)> + 'a {
+    nodes.iter().flat_map(move |&a| others.iter().map(move |&b| (a, b)))
 }
 
 fn to_clients(nodes: &[usize], clients: u32) -> impl Iterator<Item = (End, End)> {

@@ -1,8 +1,8 @@
 //! Passes every connection of the cluster through a proxy in this process, which can delay, block or reset it.
 //!
-//! Each node has one proxy for its peer port, whose address the node advertises, and one for each client of its client
-//! port. To find out which node opened a connection to a peer port, the proxy looks it up in the kernel's socket table
-//! ([`opener`]), so the nodes need no special configuration. [`Links`] determines what happens to the data.
+//! Each node advertises a proxy in front of its peer port, and has one proxy per client in front of its client port.
+//! The peer proxy identifies the connecting node from the kernel's socket table ([`opener`]), so the nodes need no
+//! special configuration. [`Links`] determines what happens to the data.
 
 mod opener;
 mod proxy;
@@ -30,7 +30,7 @@ pub(crate) enum End {
 /// The proxies of one cluster.
 #[derive(Debug)]
 pub(crate) struct Network {
-    ways: Links,
+    links: Links,
     pids: Pids,
     proxies: Vec<JoinHandle<()>>,
 }
@@ -45,14 +45,14 @@ impl Network {
     /// Creates a network without proxies and faults.
     pub(crate) fn new() -> Self {
         Self {
-            ways: Links::default(),
+            links: Links::default(),
             pids: Pids::default(),
             proxies: Vec::new(),
         }
     }
 
-    /// Starts a proxy for a port of the node `to`. `from` is the client that uses it. If it is `None`, other nodes do,
-    /// and the proxy finds out which.
+    /// Starts a proxy in front of node `to`. `from` is the client that uses the proxy, or `None` for a peer proxy,
+    /// which identifies the source of each connection itself.
     pub(crate) async fn add(
         &mut self,
         from: Option<End>,
@@ -66,7 +66,7 @@ impl Network {
             from,
             End::Node(to),
             upstream,
-            self.ways.clone(),
+            self.links.clone(),
             self.pids.clone(),
         );
         self.proxies.push(tokio::spawn(serving));
@@ -75,7 +75,7 @@ impl Network {
 
     /// Returns the state of all links.
     pub(crate) fn links(&self) -> &Links {
-        &self.ways
+        &self.links
     }
 
     /// Sets the process id of a node, or `None` if it isn't running.
@@ -110,12 +110,12 @@ mod tests {
 
     const CLIENT: End = End::Client(1);
     const NODE: End = End::Node(0);
-    /// The time after which a connection counts as silent.
-    const SOON: Duration = Duration::from_millis(150);
-    /// The time within which expected data must arrive, even on a busy machine.
+    /// The time to wait before concluding that no data is coming.
+    const SILENCE_TIMEOUT: Duration = Duration::from_millis(150);
+    /// The timeout for expected data. It is generous to allow for a busy machine.
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// A connection through a proxy to a server that returns all data.
+    /// A proxied connection to an echo server.
     struct Echo {
         network: Network,
         address: SocketAddr,
@@ -144,27 +144,27 @@ mod tests {
                 stream,
             };
             echo.stream.write_all(&[1]).await.unwrap();
-            assert_eq!(echo.answer().await, 1);
+            assert_eq!(echo.read().await, 1);
             echo
         }
 
-        async fn ask(&mut self, byte: u8) -> Option<u8> {
+        async fn try_echo(&mut self, byte: u8) -> Option<u8> {
             self.stream.write_all(&[byte]).await.ok()?;
-            self.hear().await
+            self.try_read().await
         }
 
-        /// Returns the next byte, or `None` if none arrives soon or the connection has ended.
-        async fn hear(&mut self) -> Option<u8> {
-            timeout(SOON, self.stream.read_u8()).await.ok()?.ok()
+        /// Returns the next byte, or `None` if the connection is silent or closed.
+        async fn try_read(&mut self) -> Option<u8> {
+            timeout(SILENCE_TIMEOUT, self.stream.read_u8()).await.ok()?.ok()
         }
 
         /// Returns the next byte, which must arrive.
-        async fn answer(&mut self) -> u8 {
+        async fn read(&mut self) -> u8 {
             timeout(TIMEOUT, self.stream.read_u8()).await.unwrap().unwrap()
         }
 
-        /// Waits until the connection ends. Returns false if data arrives instead.
-        async fn has_ended(&mut self) -> bool {
+        /// Waits for the connection to close. Returns false if data arrives instead.
+        async fn wait_closed(&mut self) -> bool {
             timeout(TIMEOUT, self.stream.read_u8()).await.unwrap().is_err()
         }
 
@@ -179,52 +179,52 @@ mod tests {
         for link in [(CLIENT, NODE), (NODE, CLIENT)] {
             echo.set(link, Pass::Held);
             assert!(!echo.network.links().passes(link.0, link.1));
-            assert_eq!(echo.ask(2).await, None);
+            assert_eq!(echo.try_echo(2).await, None);
             echo.network.links().heal();
-            assert_eq!(echo.answer().await, 2);
+            assert_eq!(echo.read().await, 2);
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn single_connection_can_be_delayed() {
         let mut late = Echo::new().await;
-        let number = late.network.links().half_connections(|_, _| true)[0].number;
+        let id = late.network.links().half_connections(|_, _| true)[0].id;
         let mut other = TcpStream::connect(late.address).await.unwrap();
         let halves = late.network.links().half_connections(|from, _| *from == CLIENT);
-        let half = halves.iter().find(|half| half.number == number).unwrap();
+        let half = halves.iter().find(|half| half.id == id).unwrap();
         let guard = late.network.links().override_flow(half.clone(), Flow::held_in_pieces());
-        assert_eq!(late.ask(2).await, None);
+        assert_eq!(late.try_echo(2).await, None);
         other.write_all(&[3]).await.unwrap();
         assert_eq!(timeout(TIMEOUT, other.read_u8()).await.unwrap().unwrap(), 3);
         drop(guard);
-        assert_eq!(late.answer().await, 2);
+        assert_eq!(late.read().await, 2);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn connection_that_lost_data_is_reset() {
         let mut echo = Echo::new().await;
         echo.set((NODE, CLIENT), Pass::Dropped);
-        assert_eq!(echo.ask(2).await, None);
+        assert_eq!(echo.try_echo(2).await, None);
         echo.set((NODE, CLIENT), Pass::Open);
-        assert!(echo.has_ended().await);
+        assert!(echo.wait_closed().await);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn cut_resets_and_refuses_connections() {
         let mut echo = Echo::new().await;
         echo.set((CLIENT, NODE), Pass::Cut);
-        assert!(echo.has_ended().await);
+        assert!(echo.wait_closed().await);
         // The reset may arrive before the client considers the connection open.
         if let Ok(stream) = TcpStream::connect(echo.address).await {
             echo.stream = stream;
-            assert_eq!(echo.ask(3).await, None);
+            assert_eq!(echo.try_echo(3).await, None);
         }
         echo.network.links().heal();
         echo.stream = TcpStream::connect(echo.address).await.unwrap();
         echo.stream.write_all(&[4]).await.unwrap();
-        assert_eq!(echo.answer().await, 4);
+        assert_eq!(echo.read().await, 4);
         echo.network.links().change((CLIENT, NODE), |flow| flow.resets += 1);
-        assert!(echo.has_ended().await);
+        assert!(echo.wait_closed().await);
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -235,7 +235,7 @@ mod tests {
             echo.network.links().change(link, |flow| flow.delay = delay);
         }
         let started_at = Instant::now();
-        assert_eq!(echo.ask(5).await, Some(5));
+        assert_eq!(echo.try_echo(5).await, Some(5));
         assert!(started_at.elapsed() >= 2 * delay);
 
         echo.network.links().heal();

@@ -11,25 +11,25 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-/// Returns the node at the far end of an accepted connection, or `None` if its process has ended or isn't a node. Reads
-/// small files in `/proc`.
-pub(super) fn opener(far: SocketAddr, near: SocketAddr, pids: &BTreeMap<usize, u32>) -> Option<usize> {
+/// Returns the node that opened an accepted connection, or `None` if the process has exited or isn't a node. Does
+/// blocking reads from `/proc`.
+pub(super) fn opener(peer_addr: SocketAddr, listen_addr: SocketAddr, pids: &BTreeMap<usize, u32>) -> Option<usize> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
-    let inode = inode_of(&table, far, near)?;
+    let inode = inode_of(&table, peer_addr, listen_addr)?;
     let socket = format!("socket:[{inode}]");
-    let holds = |pid: &u32| {
+    let owns_socket = |pid: &u32| {
         let Ok(open) = fs::read_dir(format!("/proc/{pid}/fd")) else {
             return false;
         };
         open.flatten()
             .any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target.as_os_str() == socket.as_str()))
     };
-    pids.iter().find(|(_, pid)| holds(pid)).map(|(node, _)| *node)
+    pids.iter().find(|(_, pid)| owns_socket(pid)).map(|(node, _)| *node)
 }
 
 /// Returns the inode of the socket with these addresses.
 fn inode_of(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
-    let (local, remote) = (in_hex(local)?, in_hex(remote)?);
+    let (local, remote) = (to_hex(local)?, to_hex(remote)?);
     let row = table
         .lines()
         .skip(1)
@@ -41,8 +41,8 @@ fn inode_of(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u64> {
     row?.nth(9)?.parse().ok().filter(|&inode| inode != 0)
 }
 
-/// Formats an address like the table: the IP address in the machine's byte order, and the port.
-fn in_hex(address: SocketAddr) -> Option<String> {
+/// Formats an address as in `/proc/net/tcp`: the IP address in native byte order, then the port, both in hex.
+fn to_hex(address: SocketAddr) -> Option<String> {
     let IpAddr::V4(ip) = address.ip() else { return None };
     Some(format!(
         "{:08X}:{:04X}",
@@ -60,12 +60,12 @@ mod tests {
     #[test]
     fn finds_node_that_opened_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let near = listener.local_addr().unwrap();
-        let stream = TcpStream::connect(near).unwrap();
-        let (_accepted, far) = listener.accept().unwrap();
+        let listen_addr = listener.local_addr().unwrap();
+        let stream = TcpStream::connect(listen_addr).unwrap();
+        let (_accepted, peer_addr) = listener.accept().unwrap();
         let pids = BTreeMap::from([(0, 1), (7, std::process::id())]);
-        assert_eq!(opener(far, near, &pids), Some(7));
+        assert_eq!(opener(peer_addr, listen_addr, &pids), Some(7));
         drop(stream);
-        assert_eq!(opener(far, near, &BTreeMap::from([(0, u32::MAX)])), None);
+        assert_eq!(opener(peer_addr, listen_addr, &BTreeMap::from([(0, u32::MAX)])), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the proxy of one port.
+//! A TCP proxy for a single port.
 
 use std::{net::SocketAddr, sync::PoisonError};
 
@@ -10,8 +10,8 @@ use tokio::{
 use super::{End, Links, Pass, Pids, opener::opener};
 use crate::flow::{CopyEnd, copy_bidirectional};
 
-/// Forwards connections until it is aborted, and closes them then. `from` is the client that opens them. If it is
-/// `None`, nodes do.
+/// Forwards connections until the task is aborted, which closes them. `from` is the client that uses the proxy, or
+/// `None` for a peer proxy.
 pub(super) async fn run(
     listener: TcpListener,
     from: Option<End>,
@@ -24,11 +24,11 @@ pub(super) async fn run(
     loop {
         tokio::select! {
             accepted = listener.accept() => {
-                // This fails if the connection has already been closed, which doesn't affect the next one.
-                let Ok((stream, far)) = accepted else { continue };
+                // `accept` fails if the connection was already closed. Keep listening.
+                let Ok((stream, peer_addr)) = accepted else { continue };
                 let (links, pids) = (links.clone(), pids.clone());
                 connections.spawn(async move {
-                    match from.or_else(|| find_opener(&stream, far, &pids)) {
+                    match from.or_else(|| find_opener(&stream, peer_addr, &pids)) {
                         Some(from) => serve(stream, from, to, upstream, links).await,
                         None => reset([stream]),
                     }
@@ -39,56 +39,57 @@ pub(super) async fn run(
     }
 }
 
-async fn serve(near: TcpStream, from: End, to: End, upstream: SocketAddr, links: Links) {
-    let (mut there, mut back) = links.open(&from, &to);
-    // Opening a connection takes a packet in each direction.
-    let both_pass = async {
-        while there.borrow().pass != Pass::Open || back.borrow().pass == Pass::Cut {
-            if there.borrow().pass == Pass::Cut || back.borrow().pass == Pass::Cut {
+async fn serve(downstream: TcpStream, from: End, to: End, upstream: SocketAddr, links: Links) {
+    let (mut forward, mut back) = links.open(&from, &to);
+    // The TCP handshake needs a packet in each direction.
+    let handshake = async {
+        while forward.borrow().pass != Pass::Open || back.borrow().pass == Pass::Cut {
+            if forward.borrow().pass == Pass::Cut || back.borrow().pass == Pass::Cut {
                 return false;
             }
-            let changed = tokio::select! { changed = there.changed() => changed, changed = back.changed() => changed };
+            let changed =
+                tokio::select! { changed = forward.changed() => changed, changed = back.changed() => changed };
             if changed.is_err() {
                 return false;
             }
         }
         true
     };
-    if !both_pass.await {
-        return reset([near]);
+    if !handshake.await {
+        return reset([downstream]);
     }
     let Ok(upstream) = TcpStream::connect(upstream).await else {
-        // Without a process, the node's machine would refuse the connection.
-        return reset([near]);
+        // The node is down. Emulate a refused connection.
+        return reset([downstream]);
     };
-    // Only the injected faults may delay data.
-    let _quick = (near.set_nodelay(true), upstream.set_nodelay(true));
-    let (mut near, mut upstream) = (near.into_split(), upstream.into_split());
+    // Disable Nagle's algorithm, so that only injected faults delay data.
+    let _nodelay = (downstream.set_nodelay(true), upstream.set_nodelay(true));
+    let (mut downstream, mut upstream) = (downstream.into_split(), upstream.into_split());
     if copy_bidirectional(
-        (&mut near.0, &mut upstream.1, there),
-        (&mut upstream.0, &mut near.1, back),
+        (&mut downstream.0, &mut upstream.1, forward),
+        (&mut upstream.0, &mut downstream.1, back),
     )
     .await
         == CopyEnd::Reset
     {
-        for half in [near.1, upstream.1] {
-            // If this fails, the connection is closed normally.
-            let _at_once = half.as_ref().set_zero_linger();
+        for half in [downstream.1, upstream.1] {
+            // Best effort: zero linger turns the close into a reset.
+            let _linger = half.as_ref().set_zero_linger();
             half.forget();
         }
     }
 }
 
-fn find_opener(near: &TcpStream, far: SocketAddr, pids: &Pids) -> Option<End> {
-    let local = near.local_addr().ok()?;
+fn find_opener(downstream: &TcpStream, peer_addr: SocketAddr, pids: &Pids) -> Option<End> {
+    let local = downstream.local_addr().ok()?;
     let pids = pids.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    tokio::task::block_in_place(|| opener(far, local, &pids)).map(End::Node)
+    tokio::task::block_in_place(|| opener(peer_addr, local, &pids)).map(End::Node)
 }
 
 /// Resets connections instead of closing them normally, like a machine that has crashed.
 fn reset<const N: usize>(streams: [TcpStream; N]) {
     for stream in streams {
-        // If this fails, the connection is closed normally.
-        let _at_once = stream.set_zero_linger();
+        // Best effort: zero linger turns the close into a reset.
+        let _linger = stream.set_zero_linger();
     }
 }

@@ -13,12 +13,12 @@ use crate::{
     traffic,
 };
 
-/// The interval between two samples of a node's status.
-const SAMPLE_EVERY: Duration = Duration::from_millis(200);
+/// The interval between status samples of a node.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 const SAMPLE_MAX: Duration = Duration::from_secs(1);
 
 impl TestRun {
-    /// Records the status of a node periodically, until the result is dropped.
+    /// Periodically records a node's status until the returned handle is dropped.
     pub(super) fn sample(&self, node: usize) -> AbortOnDropHandle<()> {
         let (recorder, channel) = (self.recorder.clone(), self.cluster.channel(node));
         let server = &self.cluster.servers[node];
@@ -26,23 +26,24 @@ impl TestRun {
         AbortOnDropHandle::new(tokio::spawn(async move {
             let mut client = ClusterClient::new(channel);
             loop {
-                let (sent, life) = (recorder.now(), starts.load(Ordering::Relaxed));
+                let (sent, start_count) = (recorder.now(), starts.load(Ordering::Relaxed));
                 let response = timeout(SAMPLE_MAX, client.get_node_status(GetNodeStatusRequest {})).await;
-                // A response that spans a restart may come from either process.
+                // Discard the sample if the node restarted during the request: either process could have sent it.
                 if let Ok(Ok(response)) = response
-                    && starts.load(Ordering::Relaxed) == life
+                    && starts.load(Ordering::Relaxed) == start_count
                 {
                     let status = response.into_inner();
-                    let sample = traffic::node_sample(&name, (sent, recorder.now()), status, life.saturating_sub(1));
+                    let sample =
+                        traffic::node_sample(&name, (sent, recorder.now()), status, start_count.saturating_sub(1));
                     recorder.record(Event::Sample(sample));
                 }
-                sleep(SAMPLE_EVERY).await;
+                sleep(SAMPLE_INTERVAL).await;
             }
         }))
     }
 
     /// Records the snapshots that a node has installed, according to its log output.
-    pub(super) fn note_snapshots(&self, node: &str, log: &str) {
+    pub(super) fn record_snapshots(&self, node: &str, log: &str) {
         for line in log.lines().filter(|line| line.contains("snapshot installed")) {
             let at = line
                 .split_whitespace()
@@ -67,17 +68,17 @@ impl TestRun {
         }
     }
 
-    /// Does the final reads, compares the state hashes, and reads the committed logs.
-    pub(super) async fn gather(&mut self) -> io::Result<()> {
+    /// Runs the final reads, and records the state hashes and committed logs.
+    pub(super) async fn collect_evidence(&mut self) -> io::Result<()> {
         let reading = traffic::final_reads(self.target(0), self.options.clone(), self.recorder.clone());
         // The reads have deadlines of their own, so this is only a safeguard.
         let limit = TIMEOUT * u32::try_from(self.cluster.servers.len()).unwrap_or(1);
         match timeout(limit, reading).await {
-            Ok(silent) if silent.is_empty() => {}
-            Ok(silent) => {
+            Ok(unresponsive) if unresponsive.is_empty() => {}
+            Ok(unresponsive) => {
                 let description = format!(
-                    "{} answered no linearizable list within a minute, although no fault was active",
-                    silent.join(" ")
+                    "{} did not serve a linearizable list within a minute, with no faults active",
+                    unresponsive.join(" ")
                 );
                 self.findings.violation("A1", description);
             }
@@ -103,10 +104,10 @@ impl TestRun {
         Ok(())
     }
 
-    /// Stops all nodes and reads the part of their committed logs that hasn't been read yet. There must be no active
-    /// fault.
+    /// Stops all nodes and copies the rest of their committed logs into the history. All faults must have been
+    /// reverted.
     async fn archive(&mut self) -> io::Result<()> {
-        let Some(through) = self.applied_everywhere().await else {
+        let Some(through) = self.wait_all_applied().await else {
             self.findings
                 .violation("applied-everywhere", "the nodes did not reach the same applied index");
             return Ok(());
@@ -118,7 +119,7 @@ impl TestRun {
             match committed_log::read_committed_log(&server.name, &server.disk.data(), *archived, through) {
                 Ok(committed) => {
                     if let Some(description) = committed.lost_entry(&server.name, through) {
-                        self.findings.violation(committed_log::LOG_IS_WHOLE, description);
+                        self.findings.violation(committed_log::LOST_ENTRY_CHECKER, description);
                     }
                     for record in committed.records {
                         self.recorder.record(Event::Log(record));
@@ -134,15 +135,15 @@ impl TestRun {
         Ok(())
     }
 
-    /// Reads the part of a running node's committed log that hasn't been read yet, so that the node may purge it.
+    /// Copies a running node's newly committed entries into the history before the node purges them.
     ///
-    /// It pauses the process to copy the data. The copy is what a `kill -9` would have left.
+    /// The process is paused while its data directory is copied, so the copy is crash-consistent.
     pub(crate) async fn archive_live(&mut self, node: usize) -> io::Result<()> {
         let Some(status) = self.cluster.status(node).await else {
             return Ok(());
         };
         let server = &mut self.cluster.servers[node];
-        let copy = self.folder.join(format!("{}-copy", server.name));
+        let copy = self.dir.join(format!("{}-copy", server.name));
         let (data, text) = (server.disk.data(), copy.display().to_string());
         server.pause();
         let copied = shell::run("cp", &["-a", &data.display().to_string(), &text]);
@@ -153,13 +154,14 @@ impl TestRun {
         for record in committed.records {
             self.recorder.record(Event::Log(record));
         }
-        // The node's disk may lack entries that it has applied, if a quorum of other nodes has them.
+        // The log may end before `through`: a node can apply an entry before writing it locally, if a quorum of other
+        // nodes has it.
         self.archived[node] = self.archived[node].max(committed.until);
         std::fs::remove_dir_all(&copy)
     }
 
-    /// Waits until all nodes have applied the newest applied index, and returns it.
-    async fn applied_everywhere(&self) -> Option<u64> {
+    /// Waits for all nodes to catch up to the highest applied index, and returns that index.
+    async fn wait_all_applied(&self) -> Option<u64> {
         let newest = self
             .cluster
             .statuses()

@@ -6,55 +6,57 @@ use super::TestRun;
 use crate::{
     history::{ClientImpact, Event, Fault, RunNanos},
     processes::{
-        campaign::say,
+        campaign::print_line,
         fault_kind::ChangedLink,
         network::{End, Flow},
     },
 };
 
-/// The suffix of a fault's kind for the time after a majority has returned. The rest of the name still tells the
-/// checkers, for example, that a disk is frozen.
+/// Appended to a fault's kind once a majority is available again. The original kind stays as the prefix, so the
+/// checkers still know, for example, that a disk is frozen.
 pub(crate) const RECOVERY: &str = "_recovery";
-/// The kind of a fault that freezes so many disks that no write can be acknowledged. Reads don't need the disk.
+/// The fault kind for freezing enough disks to block all writes. Reads still work, because they don't touch the disk.
 pub(crate) const FROZEN_QUORUM: &str = "disk_frozen_quorum";
 
-/// A fault that has begun and hasn't ended.
+/// A handle to a fault that is still active.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenFault {
     id: u64,
-    /// Whether no other fault was active when this one began.
+    /// True if no other fault was active when this one began.
     began_alone: bool,
 }
 
 impl TestRun {
-    /// Applies a fault's changes to links, combined with those of other active faults. Returns a number for
+    /// Applies a fault's link changes on top of those of other active faults. Returns an id for
     /// [`Self::restore_links`].
-    pub(crate) fn change_links(&mut self, shaped: Vec<ChangedLink>) -> u64 {
-        let number = self.shapes.last().map_or(0, |(number, _)| number + 1);
-        let links: Vec<_> = shaped.iter().map(|(link, _)| *link).collect();
-        self.shapes.push((number, shaped));
+    pub(crate) fn change_links(&mut self, changed_links: Vec<ChangedLink>) -> u64 {
+        let id = self.link_changes.last().map_or(0, |(id, _)| id + 1);
+        let links: Vec<_> = changed_links.iter().map(|(link, _)| *link).collect();
+        self.link_changes.push((id, changed_links));
         self.update_links(&links);
-        number
+        id
     }
 
-    /// Reverts a fault's changes to links. Those of other active faults remain.
-    pub(crate) fn restore_links(&mut self, number: u64) {
-        if let Some(at) = self.shapes.iter().position(|(held, _)| *held == number) {
-            let (_, shaped) = self.shapes.remove(at);
-            let links: Vec<_> = shaped.into_iter().map(|(link, _)| link).collect();
+    /// Reverts one fault's link changes, leaving other active faults in effect.
+    pub(crate) fn restore_links(&mut self, id: u64) {
+        if let Some(at) = self.link_changes.iter().position(|(other, _)| *other == id) {
+            let (_, changed_links) = self.link_changes.remove(at);
+            let links: Vec<_> = changed_links.into_iter().map(|(link, _)| link).collect();
             self.update_links(&links);
         }
     }
 
     fn update_links(&self, links: &[(End, End)]) {
         for link in links {
-            let held = self.shapes.iter().flat_map(|(_, shaped)| shaped);
-            let wanted = held.filter(|(shaped, _)| shaped == link).map(|(_, flow)| flow);
-            let wanted = wanted.fold(Flow::default(), Flow::combine);
+            let active = self.link_changes.iter().flat_map(|(_, changed_links)| changed_links);
+            let combined = active
+                .filter(|(changed_links, _)| changed_links == link)
+                .map(|(_, flow)| flow);
+            let combined = combined.fold(Flow::default(), Flow::combine);
             self.cluster
                 .network
                 .links()
-                .change(*link, |present| present.copy_settings(&wanted));
+                .change(*link, |current| current.copy_settings(&combined));
         }
     }
 
@@ -78,7 +80,7 @@ impl TestRun {
             client_impact: Default::default(),
             details,
         };
-        say(format!(
+        print_line(format!(
             "  {:7.2} s  {} {}{}{}",
             Duration::from_nanos(from).as_secs_f64(),
             fault.details,
@@ -86,10 +88,10 @@ impl TestRun {
             if hit_leader { " (hits the leader)" } else { "" },
             if fault.majority_left { "" } else { " (no majority left)" },
         ));
-        self.faults_begun += 1;
-        self.open_faults.insert(self.faults_begun, fault);
+        self.last_fault_id += 1;
+        self.open_faults.insert(self.last_fault_id, fault);
         OpenFault {
-            id: self.faults_begun,
+            id: self.last_fault_id,
             began_alone: self.open_faults.len() == 1,
         }
     }
@@ -101,7 +103,8 @@ impl TestRun {
         }
     }
 
-    /// Records the time that it took to inject a fault as a fault of its own, and returns the end of that time.
+    /// Records the period spent injecting a fault, from `from` until now, as a separate fault. Returns the current
+    /// time.
     pub(crate) fn record_injection_time(&mut self, kind: &str, nodes: &[usize], from: RunNanos) -> RunNanos {
         let now = self.recorder.now();
         self.recorder.record(Event::Fault(Fault {
@@ -134,12 +137,12 @@ impl TestRun {
         self.note_restored_majority(now);
     }
 
-    /// Returns whether this fault is active and no other fault has overlapped with it.
+    /// Returns true if this fault is active and no other fault has overlapped with it.
     pub(crate) fn is_only_fault(&self, fault: &OpenFault) -> bool {
-        fault.began_alone && self.open_faults.contains_key(&fault.id) && self.faults_begun == fault.id
+        fault.began_alone && self.open_faults.contains_key(&fault.id) && self.last_fault_id == fault.id
     }
 
-    /// Records that an active fault had no effect. It then doesn't count as injected.
+    /// Marks an active fault as having had no effect, and counts it as skipped instead of injected.
     pub(crate) fn discard_fault(&mut self, fault: &OpenFault, reason: &str) {
         let Some(fault) = self.open_faults.get_mut(&fault.id) else {
             return;
@@ -153,7 +156,7 @@ impl TestRun {
         self.findings.count_missed(&kind, reason);
     }
 
-    /// Returns whether there is a majority of nodes that can still do what a fault of this kind prevents.
+    /// Returns true if a majority is still available. For [`FROZEN_QUORUM`], the majority must also be able to write.
     fn majority_left(&mut self, kind: &str) -> bool {
         if kind == FROZEN_QUORUM {
             self.cluster.majority_can_write()
@@ -162,16 +165,22 @@ impl TestRun {
         }
     }
 
-    /// Checks whether a majority has returned while faults are active, and if so, records the rest of these faults as a
-    /// recovery.
+    /// If a majority is available again, splits each active fault that had lost it: the outage ends at `now`, and the
+    /// fault continues with the [`RECOVERY`] suffix.
     ///
-    /// `now` must be a time before the action that may have restored the majority, because calls may succeed before
-    /// that action is complete.
+    /// Take `now` before the action that may restore the majority, because calls can succeed before that action
+    /// returns.
     pub(crate) fn note_restored_majority(&mut self, now: RunNanos) {
-        let (left, writes) = (self.cluster.majority_left(), self.cluster.majority_can_write());
-        let back = |fault: &Fault| if fault.kind == FROZEN_QUORUM { writes } else { left };
+        let (has_majority, can_write) = (self.cluster.majority_left(), self.cluster.majority_can_write());
+        let is_restored = |fault: &Fault| {
+            if fault.kind == FROZEN_QUORUM {
+                can_write
+            } else {
+                has_majority
+            }
+        };
         let lost = self.open_faults.values_mut().filter(|fault| !fault.majority_left);
-        for fault in lost.filter(|fault| back(fault)) {
+        for fault in lost.filter(|fault| is_restored(fault)) {
             let recovery = Fault {
                 kind: format!("{}{RECOVERY}", fault.kind),
                 majority_left: true,

@@ -1,9 +1,9 @@
 //! Runs one test: starts a new cluster and its clients, lets the caller inject faults, and collects the evidence.
 //!
 //! ```text
-//! open    create the cluster, start it, wait until all nodes answer, start the clients and the status samplers
+//! open    create the cluster, start it, wait until it is ready, start the clients and the status samplers
 //! …       the caller injects faults
-//! settle  revert all faults, wait until all nodes answer, let traffic continue for a while, stop the clients,
+//! finish  revert all faults, wait for recovery, let traffic continue for a while, stop the clients,
 //!         do the final reads, compare the state hashes, stop the nodes, read their committed logs
 //! ```
 
@@ -36,7 +36,7 @@ use crate::{
     traffic::{self, Kind, Target},
 };
 
-/// The timeout for everything that must succeed, which is long enough for a busy machine.
+/// The timeout for operations that must succeed. It is generous to allow for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The client number of the harness's own calls in the history.
@@ -47,49 +47,49 @@ pub(crate) use faults::{FROZEN_QUORUM, OpenFault, RECOVERY};
 /// A running test.
 pub(crate) struct TestRun {
     pub(crate) recorder: Recorder,
-    pub(crate) chance: StdRng,
+    pub(crate) rng: StdRng,
     pub(crate) findings: Findings,
-    pub(crate) folder: PathBuf,
-    /// The nodes that are hit by an active fault that excludes others on the same node.
+    pub(crate) dir: PathBuf,
+    /// The nodes currently affected by an exclusive fault.
     pub(crate) busy: BTreeSet<usize>,
     pub(crate) options: traffic::Options,
-    /// The changes to links by active faults, in the order in which the faults began.
-    pub(crate) shapes: Vec<(u64, Vec<ChangedLink>)>,
-    /// The fault that began when the cluster formed without one member.
+    /// The link changes of each active fault, oldest first.
+    pub(crate) link_changes: Vec<(u64, Vec<ChangedLink>)>,
+    /// The fault that keeps one member unreachable during bootstrap, if any.
     pub(crate) late_member: Option<OpenFault>,
     open_faults: BTreeMap<u64, Fault>,
-    faults_begun: u64,
+    last_fault_id: u64,
     /// The wall-clock time at which the recorder's clock started.
     started_at: SystemTime,
     stop: CancellationToken,
     clients: JoinSet<()>,
-    sampling: Vec<AbortOnDropHandle<()>>,
-    /// The first log index of each node that hasn't been read yet.
+    samplers: Vec<AbortOnDropHandle<()>>,
+    /// For each node, the next log index to copy into the history.
     archived: Vec<u64>,
     pub(crate) cluster: Cluster,
 }
 
 impl TestRun {
-    /// Starts a cluster and its clients, and waits until all nodes answer.
-    pub(crate) async fn open(plan: &Plan, run: Run, options: traffic::Options, folder: &Path) -> io::Result<Self> {
+    /// Starts a cluster, waits until it is ready, and starts the clients.
+    pub(crate) async fn open(plan: &Plan, run: Run, options: traffic::Options, dir: &Path) -> io::Result<Self> {
         let seed = run.seed;
-        let cluster = Cluster::create(plan, folder).await?;
-        let recorder = Recorder::to_file(run, &folder.join(HISTORY_FILE))?;
+        let cluster = Cluster::create(plan, dir).await?;
+        let recorder = Recorder::to_file(run, &dir.join(HISTORY_FILE))?;
         let mut test = Self {
             recorder,
-            chance: StdRng::seed_from_u64(seed),
+            rng: StdRng::seed_from_u64(seed),
             findings: Findings::default(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             busy: BTreeSet::new(),
             options,
-            shapes: Vec::new(),
+            link_changes: Vec::new(),
             late_member: None,
             open_faults: BTreeMap::new(),
-            faults_begun: 0,
+            last_fault_id: 0,
             started_at: SystemTime::now(),
             stop: CancellationToken::new(),
             clients: JoinSet::new(),
-            sampling: Vec::new(),
+            samplers: Vec::new(),
             archived: vec![0; plan.nodes],
             cluster,
         };
@@ -97,21 +97,23 @@ impl TestRun {
             test.cluster.start(node)?;
         }
         let all = test.cluster.all();
-        let mut present = all.clone();
+        let mut reachable = all.clone();
         if plan.late_member {
             test.cluster.cut_off_late_member().await?;
-            present.retain(|node| *node != LATE_MEMBER);
+            reachable.retain(|node| *node != LATE_MEMBER);
             let details = "unreachable while the cluster forms".to_owned();
             test.late_member = Some(test.fault("late_member", &[LATE_MEMBER], false, 0, details));
         }
         test.cluster
-            .wait_ready(&present, TIMEOUT)
+            .wait_ready(&reachable, TIMEOUT)
             .await
             .map_err(io::Error::other)?;
-        test.sampling = all.iter().map(|&node| test.sample(node)).collect();
+        test.samplers = all.iter().map(|&node| test.sample(node)).collect();
         let (target, options, recorder) = (test.target(0), test.options.clone(), test.recorder.clone());
         if !traffic::grant_background_lease(target, options, recorder).await {
-            return Err(io::Error::other("no lease could be granted before the first fault"));
+            return Err(io::Error::other(
+                "cannot grant the background lease before the first fault",
+            ));
         }
         for (number, kind) in (0..).zip(Kind::mixture(plan.clients as usize)) {
             let client = traffic::run_client(
@@ -140,7 +142,7 @@ impl TestRun {
         }
     }
 
-    /// Stops a node with SIGTERM. Records a violation unless the node exits with 0 in time.
+    /// Stops a node with SIGTERM. Records a violation unless it exits cleanly in time.
     pub(crate) fn stop_node(&mut self, node: usize) {
         if !self.cluster.stop(node) {
             let server = &self.cluster.servers[node];
@@ -155,7 +157,7 @@ impl TestRun {
         self.findings.wait_for_clients(&mut self.clients, TIMEOUT).await;
     }
 
-    /// Waits while the clients continue. A node that exits meanwhile, unless a fault may end it, is a violation.
+    /// Sleeps while the clients keep running. Records a violation if a node exits unexpectedly.
     pub(crate) async fn wait(&mut self, duration: Duration) {
         let until = Instant::now() + duration;
         loop {
@@ -196,33 +198,32 @@ impl TestRun {
     ///
     /// Failures are recorded as violations, so that the history up to that point is still checked. Returns an error
     /// only if the history can't be written.
-    pub(crate) async fn settle(mut self, traffic: Duration) -> io::Result<(History, Findings)> {
+    pub(crate) async fn finish(mut self, traffic: Duration) -> io::Result<(History, Findings)> {
         if let Err(error) = self.cluster.heal() {
             self.findings
-                .violation(HARNESS, format!("not all faults could be reverted: {error}"));
+                .violation(HARNESS, format!("cannot revert all faults: {error}"));
         }
         let all = self.cluster.all();
-        let whole = self.cluster.wait_ready(&all, TIMEOUT).await;
-        match &whole {
-            Ok(healing) => self.findings.healing = *healing,
+        let readiness = self.cluster.wait_ready(&all, TIMEOUT).await;
+        match &readiness {
+            Ok(recovery_time) => self.findings.recovery_time = *recovery_time,
             Err(reason) => self.findings.violation("whole-again-after-healing", reason.clone()),
         }
         self.wait(traffic).await;
-        if self.sampling.iter().any(AbortOnDropHandle::is_finished) {
-            self.findings
-                .violation(HARNESS, "a task that samples a node's status ended too early");
+        if self.samplers.iter().any(AbortOnDropHandle::is_finished) {
+            self.findings.violation(HARNESS, "a status sampler exited unexpectedly");
         }
         self.stop_clients().await;
-        if whole.is_ok()
-            && let Err(error) = self.gather().await
+        if readiness.is_ok()
+            && let Err(error) = self.collect_evidence().await
         {
-            let description = format!("not all evidence could be collected: {error}");
+            let description = format!("cannot collect all evidence: {error}");
             self.findings.violation(HARNESS, description);
         }
-        self.sampling.clear();
+        self.samplers.clear();
         for server in &self.cluster.servers {
             let log = server.log();
-            self.note_snapshots(&server.name, &log);
+            self.record_snapshots(&server.name, &log);
             if let Some(panicked) = log.lines().find(|line| line.contains("panicked at")) {
                 self.findings
                     .violation("no-panic", format!("{}: {panicked}", server.name));

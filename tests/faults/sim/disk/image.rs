@@ -1,4 +1,4 @@
-//! The contents of a log, as on the platter or in the node's view.
+//! An in-memory log image, used for both the durable state and the node's view.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,7 +18,7 @@ pub(super) struct Image {
     pub(super) markers: BTreeMap<u8, Bytes>,
 }
 
-/// A change of the log.
+/// A log mutation.
 #[derive(Debug)]
 pub(super) enum Change {
     Append(Vec<Record>),
@@ -37,9 +37,9 @@ impl Image {
         self.records.get(at)
     }
 
-    /// Returns the index up to which the records that a purge removes were committed. If the log contains the very
-    /// record that the purge names, that is the purged index. Otherwise a snapshot replaces a log that had diverged,
-    /// and only the commit marker counts.
+    /// Returns the highest index known to be committed when purging through `index`. If the entry at `index` has the
+    /// purge marker's term, the whole prefix is committed. Otherwise a snapshot is replacing a divergent log, and only
+    /// the commit marker can be trusted.
     fn committed_before(&self, index: u64, marker: &Bytes) -> u64 {
         let id = |bytes: &Bytes| PeerLog::decode(bytes.as_ref()).ok().and_then(|marked| marked.log_id);
         let term = |bytes: &Bytes| LogRecord::decode(bytes.as_ref()).ok().map(|record| record.term);
@@ -51,9 +51,9 @@ impl Image {
         committed.map_or(0, |id| id.index)
     }
 
-    /// Applies a change. Returns the committed records that a purge removes.
+    /// Applies a change. For a purge, returns the committed entries that were removed.
     pub(super) fn apply(&mut self, change: &Change) -> Vec<(u64, Bytes)> {
-        let mut gone = Vec::new();
+        let mut purged = Vec::new();
         match change {
             Change::Append(records) => {
                 if let (true, Some(first)) = (self.records.is_empty(), records.first()) {
@@ -71,7 +71,7 @@ impl Image {
                     && let Some(record) = self.records.pop_front()
                 {
                     if self.start <= committed {
-                        gone.push((self.start, record));
+                        purged.push((self.start, record));
                     }
                     self.start += 1;
                 }
@@ -83,7 +83,7 @@ impl Image {
                 self.markers.insert(marker_key(*marker), bytes.clone());
             }
         }
-        gone
+        purged
     }
 }
 

@@ -12,7 +12,7 @@ fn record(index: u64) -> Record {
     }
 }
 
-/// Appends one record. The receiver gets the result.
+/// Appends one entry and returns a receiver for the result.
 fn append(log: &SimulatedLog, index: u64) -> oneshot::Receiver<Result<(), StorageError>> {
     let (done, outcome) = oneshot::channel();
     let done: Done = Box::new(move |result| drop(done.send(result)));
