@@ -1,5 +1,4 @@
-//! Describes a violation: the events that contradict each other, in the order of time, and the command that repeats the
-//! run.
+//! Formats a violation: the conflicting events in chronological order, followed by the command that reproduces the run.
 
 use crate::{
     history::{Call, Fault, History, RunNanos, Step, WatchStream},
@@ -28,21 +27,21 @@ impl Description {
         }
     }
 
-    /// Adds a call that is part of the contradiction.
+    /// Adds a call involved in the violation.
     #[must_use]
     pub fn call(mut self, call: &Call) -> Self {
         self.lines.push((call.sent, call_line(call)));
         self
     }
 
-    /// Adds a step of a watch.
+    /// Adds a watch step.
     #[must_use]
     pub fn step(mut self, stream: &WatchStream, step: &Step) -> Self {
         self.lines.push((step.at, step_line(stream, step)));
         self
     }
 
-    /// Adds the log's event at a position.
+    /// Adds the log event at `position`.
     #[must_use]
     pub fn event(mut self, witness: &LogReplay, position: Position) -> Self {
         if position > 0 {
@@ -73,7 +72,7 @@ impl Description {
         self
     }
 
-    /// Returns the whole text, with the seed and the command that repeats the run.
+    /// Renders the description, including the seed and the command that reproduces the run.
     #[must_use]
     pub fn render(mut self, history: &History) -> String {
         self.lines.sort();

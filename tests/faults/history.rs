@@ -1,14 +1,16 @@
-//! The history of a run: every call of every client, every step of every watch, every fault, and the committed logs of
-//! the nodes. The checkers use nothing else.
+//! The history of a run: every client call, watch step and fault, plus the nodes' committed logs. This is the only
+//! input to the checkers.
 //!
-//! On disk, a history has one JSON [`Event`] per line, in the order in which the events ended. The history of a run
-//! that was interrupted can be read up to its last complete line.
+//! On disk, a history is one JSON [`Event`] per line, ordered by end time. If a run is interrupted, its history is
+//! readable up to the last complete line.
 //!
-//! A call is matched with the log by its `request_id`, if the client sent one. Otherwise it is matched by its contents,
-//! which no other call shares: each Register, BatchRegister and Update stores a [`Mark`] in the instance's metadata
-//! (key [`MARK`]), and all attempts repeat it. A Deregister is identified by key and incarnation, because a recording
-//! client deregisters each incarnation with only one call. A Grant chooses its own lease id, and only one call revokes
-//! a lease.
+//! A call is matched to its command in the log by `request_id`, if the client sent one. Otherwise it is matched by its
+//! contents, which the test clients keep unique:
+//!
+//! - Register, BatchRegister and Update store a [`Mark`] in the instance's metadata, under the key [`MARK`]. Retries
+//!   reuse the mark.
+//! - Deregister is identified by key and incarnation. Clients issue at most one such call per incarnation.
+//! - Grant and Revoke are identified by the lease id, which the client chooses.
 
 mod call;
 mod digest;
@@ -22,19 +24,20 @@ pub use digest::digest;
 pub use file::{History, HistoryError, write_event};
 pub use request_digest::{RequestField, command_digest, request_digest};
 
-/// The file name of the history in the directory of a run.
+/// The name of the history file in a run's directory.
 pub const HISTORY_FILE: &str = "history.jsonl";
 
 /// The metadata key that holds the mark of the call that last wrote a record.
 pub const MARK: &str = "mark";
 
-/// Identifies the contents of a write: `CLIENT-NUMBER`. A Register that is repeated to renew its lease keeps its mark.
+/// A unique tag for the contents of a write, of the form `CLIENT-NUMBER`. A Register that is resent to renew its lease
+/// keeps its mark.
 pub type Mark = String;
 
 /// A time in nanoseconds since the run began, on the recorder's monotonic clock. All clients of a run share this clock.
 pub type RunNanos = u64;
 
-/// Encodes bytes in lower-case hex, as a history stores hashes and log entries.
+/// Encodes bytes as lower-case hex, the format that histories use for hashes and log entries.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
@@ -47,7 +50,7 @@ pub fn hex(bytes: &[u8]) -> String {
 pub enum Event {
     /// The description of the run, always the first line.
     Run(Run),
-    /// An attempt of a call that was answered or given up.
+    /// One attempt of a call, whether it completed or the client gave up.
     Call(Call),
     /// A watch stream that has ended, or was still open when the run ended.
     Watch(WatchStream),
@@ -55,13 +58,13 @@ pub enum Event {
     Held(HeldPeriod),
     /// A fault that has ended, or was still active when the run ended.
     Fault(Fault),
-    /// A node's status at one time.
+    /// A sample of a node's status.
     Sample(Sample),
-    /// A record of a node's committed log.
+    /// An entry in a node's committed log.
     Log(NodeLog),
     /// A node's content hash at one log index.
     StateHash(NodeHash),
-    /// The part of a node's log that would survive a power cut. Only a simulated disk knows it.
+    /// The part of a node's log that would survive a power cut. Only recorded with simulated disks.
     Durable(Durable),
 }
 
@@ -70,11 +73,11 @@ pub enum Event {
 pub struct Run {
     /// The harness: `simulation`, `processes`, `compose`, or the name of a test.
     pub harness: String,
-    /// The seed of all random choices.
+    /// The RNG seed.
     pub seed: u64,
     /// The number of nodes.
     pub nodes: u32,
-    /// The command that repeats the run.
+    /// The command that reproduces the run.
     pub replay: String,
 }
 
@@ -91,12 +94,12 @@ pub type Key = String;
 pub struct WatchStream {
     /// The id of the stream, unique in the run.
     pub id: u64,
-    /// The id of the watcher. Its streams share it, and each resumes where the previous one ended.
+    /// The watcher that owns the stream. Each of a watcher's streams resumes where the previous one ended.
     pub watcher: u64,
     /// The node that serves the stream, if the client knows it.
     #[serde(default)]
     pub node: Option<String>,
-    /// The time before the client could send the first byte.
+    /// A timestamp taken just before the request was sent.
     pub opened: RunNanos,
     /// The instances to watch.
     pub selector: Selector,
@@ -105,12 +108,12 @@ pub struct WatchStream {
     /// The maximum age of the view; None = the default of 10 s, 0 = unlimited.
     #[serde(default)]
     pub max_age_ns: Option<u64>,
-    /// Whether the client sometimes stops reading. The delay of its steps then proves nothing.
+    /// True if the client deliberately pauses reading. Delivery latency isn't checked for such streams.
     #[serde(default)]
     pub slow: bool,
     /// The steps, in the order received.
     pub steps: Vec<Step>,
-    /// The end of the stream; None = it was open when the run ended.
+    /// The time and reason the stream ended, or `None` if it was still open at the end of the run.
     #[serde(default)]
     pub ended: Option<Ended>,
 }
@@ -130,25 +133,25 @@ pub enum Start {
 /// The end of a watch stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Ended {
-    /// The time at which the client noticed it.
+    /// The time the client saw the stream end.
     pub at: RunNanos,
     /// The API's reason code, or the transport's error.
     pub reason: String,
 }
 
-/// A step of a watch: all messages up to the first one without `more`.
+/// A watch step: a sequence of messages that ends with the first message whose `more` flag is unset.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Step {
-    /// The time after the client read the last message.
+    /// A timestamp taken just after the last message was read.
     pub at: RunNanos,
     /// The kind of step.
     pub kind: StepKind,
     /// The position of the watch. The view contains every change up to this revision.
     pub revision: i64,
-    /// The upper bound of the view's age, if the step has one.
+    /// An upper bound on the view's age, if the server sent one.
     #[serde(default)]
     pub age_ns: Option<u64>,
-    /// The reason of a reset, on a snapshot that the client didn't request.
+    /// The reset reason. Only set on snapshots that the client didn't request.
     #[serde(default)]
     pub reset: Option<String>,
     /// The changes, in the order received. A snapshot has a put for each of its records.
@@ -162,29 +165,28 @@ pub struct Step {
 pub enum StepKind {
     /// A complete view, which replaces the previous one.
     Snapshot,
-    /// Changes of the view.
+    /// Incremental changes to the view.
     Changes,
-    /// A new position without changes.
+    /// A progress notification, which advances the resume position without changing the view.
     Progress,
 }
 
-/// A change within a step.
+/// A change within a watch step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Change {
-    /// The revision of the change. For a record of a snapshot, the revision that the message contains.
+    /// The revision that the server reported for this change or snapshot record.
     pub revision: i64,
     /// The instance's key.
     pub key: Key,
-    /// The new record; None = it was removed.
+    /// The new record, or `None` for a removal.
     #[serde(default)]
     pub put: Option<Record>,
-    /// The reason of a removal; None after coalescing.
+    /// The reason for a removal. `None` if changes were coalesced.
     #[serde(default)]
     pub reason: Option<String>,
 }
 
-/// A period in which the client library reported, whenever it was asked, that an instance is registered and its lease
-/// held.
+/// A period during which every poll of the client library reported the instance as registered and its lease as held.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HeldPeriod {
     /// The client.
@@ -193,14 +195,14 @@ pub struct HeldPeriod {
     pub key: Key,
     /// The instance's incarnation.
     pub incarnation: i64,
-    /// The instance's own lease.
+    /// The id of the instance's dedicated lease.
     pub lease: i64,
     /// The TTL in milliseconds.
     pub ttl_ms: u64,
-    /// The time after the first such report.
+    /// A timestamp taken just after the first poll in the period.
     pub from: RunNanos,
-    /// The time before the last such report. A reader who saw the lease expired before this time contradicts the
-    /// library.
+    /// A timestamp taken just before the last poll in the period. If any client saw the lease expire earlier, the
+    /// library was wrong.
     pub until: RunNanos,
 }
 
@@ -209,27 +211,27 @@ pub struct HeldPeriod {
 pub struct Fault {
     /// The kind of fault: `kill`, `pause`, `partition`, `one_way`, `disk_frozen` …
     pub kind: String,
-    /// The nodes that the fault hit.
+    /// The affected nodes.
     pub nodes: Vec<String>,
-    /// Whether the fault ended or paused the current leader, or left it in a minority.
+    /// True if the fault killed or paused the leader, or partitioned it into a minority.
     #[serde(default)]
     pub hit_leader: bool,
-    /// Whether a majority of the voters stayed connected and running.
+    /// True if a majority of the voters stayed connected and running.
     pub majority_left: bool,
-    /// The time before the fault began.
+    /// A timestamp taken just before the fault was injected.
     pub from: RunNanos,
-    /// The time after the fault ended; None = it was active when the run ended.
+    /// A timestamp taken just after the fault was healed, or `None` if it lasted until the end of the run.
     #[serde(default)]
     pub until: Option<RunNanos>,
-    /// The effect on the connections between clients and the nodes that were hit, beyond what `kind` implies.
+    /// The effect on client connections to the affected nodes, beyond what `kind` implies.
     #[serde(default)]
     pub client_impact: ClientImpact,
-    /// Details for people. The checkers ignore them.
+    /// Human-readable details, ignored by the checkers.
     #[serde(default)]
     pub details: String,
 }
 
-/// The effect of a fault on the connections of clients.
+/// The effect of a fault on client connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientImpact {
@@ -242,71 +244,71 @@ pub enum ClientImpact {
     Isolated,
 }
 
-/// A node's response to GetNodeStatus, or the fact that there was none.
+/// The result of polling a node with GetNodeStatus. The term is 0 if the node didn't respond.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
-    /// The node that was asked.
+    /// The polled node.
     pub node: String,
-    /// The time before the request was sent.
+    /// A timestamp taken just before the request was sent.
     pub sent: RunNanos,
-    /// The time after the response was read.
+    /// A timestamp taken just after the response was read.
     pub ended: RunNanos,
     /// The node's term.
     pub term: i64,
-    /// The leader that the node knows; "" = none, or no response.
+    /// The leader according to this node. Empty if the node has no leader or didn't respond.
     pub leader: String,
     /// The registry's revision on this node.
     pub revision: i64,
-    /// The index of the last record in the node's log.
+    /// The node's last log index.
     pub log_index: i64,
-    /// The index of the last record that the node has applied.
+    /// The node's applied index.
     pub applied_index: i64,
-    /// The number of earlier starts of the node's process.
+    /// The number of times the node has been restarted.
     #[serde(default)]
     pub life: u32,
 }
 
-/// A committed record of a node's log.
+/// A committed entry in a node's log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeLog {
     /// The node.
     pub node: String,
-    /// The log index. It counts from 1, or from 0 if the initial membership is recorded.
+    /// The log index. Indexes start at 1, or at 0 if the history includes the initial membership.
     pub index: u64,
-    /// The term in which the record was appended.
+    /// The entry's term.
     pub term: u64,
-    /// The contents of the record.
+    /// The entry's payload.
     pub payload: Payload,
 }
 
-/// The contents of a log record.
+/// The payload of a log entry.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Payload {
-    /// The blank record with which a leader starts its term.
+    /// The blank entry that a leader appends at the start of its term.
     Blank,
     /// A membership change.
     Membership,
-    /// An entry of the registry.
+    /// Renewals and commands for the registry.
     Entry(Entry),
 }
 
-/// An entry of the registry: renewals and commands. Recorded histories contain it as the log does: in protobuf, encoded
-/// as hex. Histories written by hand contain [`Request`]s instead.
+/// The registry payload of a log entry. Recorded histories store the original protobuf as hex, while hand-written
+/// histories spell out the renewals and [`Request`]s.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The entry's stamp, in nanoseconds of lease time.
+    /// The lease timestamp, in nanoseconds.
     pub stamp_ns: u64,
     /// The ids of the leases to renew.
     #[serde(default)]
     pub renewals: Vec<i64>,
-    /// The commands, in the order in which they are applied.
+    /// The commands, in the order they are applied.
     #[serde(default)]
     pub commands: Vec<Request>,
-    /// The request ids of the commands, in the same order; "" or a missing item = none.
+    /// The request id of each command. An empty or missing element means that the command has no id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub request_ids: Vec<String>,
-    /// The encoded entry. `renewals` and `commands` are then empty.
+    /// The hex-encoded protobuf. If set, `renewals` and `commands` are empty.
     #[serde(default)]
     pub encoded: Option<String>,
 }
@@ -316,9 +318,9 @@ pub struct Entry {
 pub struct NodeHash {
     /// The node.
     pub node: String,
-    /// The index of the last record that the node had applied.
+    /// The applied index at which the hash was computed.
     pub applied_index: u64,
-    /// The registry's revision in that state.
+    /// The registry's revision at `applied_index`.
     pub revision: i64,
     /// The hash, in hex.
     pub hash: String,
@@ -333,7 +335,8 @@ pub struct Durable {
     pub node: String,
     /// The last index that would survive a power cut. It decreases when the end of the log is truncated.
     pub synced_index: u64,
-    /// The new commit index, when a leader advances it. The record at that index must be of the leader's own term.
+    /// The new commit index, if the node is the leader and has just advanced it. The entry at this index must be from
+    /// the leader's current term.
     #[serde(default)]
     pub committed_index: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Records the history of a run, with one clock and one sequence of ids for all parts of the harness.
+//! Records the history of a run. The whole harness shares the recorder's clock and id sequence.
 
 use std::{
     fs::File,
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use crate::history::{Event, History, Run, RunNanos, write_event};
 
-/// Returns the nanoseconds since the run began. `None`: the clock can't be read, as in a simulation that is being
-/// dropped.
+/// Returns the nanoseconds since the start of the run, or `None` if the clock is unavailable (e.g. while a simulation
+/// is being dropped).
 type Clock = dyn Fn() -> Option<RunNanos> + Send + Sync;
 
 /// Records the events of a run. All clones write to the same history.
@@ -24,7 +24,7 @@ pub struct Recorder(Arc<Inner>);
 
 struct Inner {
     clock: Box<Clock>,
-    /// The latest time that was returned. The clock never goes back, even if its source does.
+    /// The highest timestamp returned so far. Keeps `now` monotonic even if `clock` goes backwards.
     latest: AtomicU64,
     ids: AtomicU64,
     sink: Mutex<Sink>,
@@ -33,19 +33,19 @@ struct Inner {
 struct Sink {
     history: History,
     file: Option<BufWriter<File>>,
-    /// The first error. [`Recorder::finish`] returns it.
+    /// The first recording error, returned by [`Recorder::finish`].
     first_error: Option<io::Error>,
 }
 
 impl Recorder {
-    /// Creates a recorder that keeps the history in memory. The run begins now, on tokio's clock. If that clock is
-    /// paused, call this function within its runtime.
+    /// Creates an in-memory recorder that measures time from now on tokio's clock. If tokio time is paused, call this
+    /// from inside the paused runtime.
     #[must_use]
     pub fn new(run: Run) -> Self {
         Self::with_clock(run, since(Instant::now()))
     }
 
-    /// Creates a recorder with another clock. A simulation needs one, because each of its hosts has its own tokio
+    /// Creates a recorder with a custom clock. Simulations need this because each simulated host has its own tokio
     /// clock.
     #[must_use]
     pub fn with_clock(run: Run, clock: impl Fn() -> Option<RunNanos> + Send + Sync + 'static) -> Self {
@@ -92,7 +92,7 @@ impl Recorder {
         self.0.ids.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Records an event. [`Recorder::finish`] reports errors of the file.
+    /// Records an event. I/O errors are deferred to [`Recorder::finish`].
     pub fn record(&self, event: Event) {
         let mut sink = self.sink();
         if let Some(file) = &mut sink.file
@@ -110,10 +110,10 @@ impl Recorder {
         look(&self.sink().history)
     }
 
-    /// Completes the file and returns the history. Events that other clones record later are lost.
+    /// Flushes the file and returns the history. Any events that other clones record afterwards are dropped.
     ///
     /// # Errors
-    /// The file couldn't be written, now or earlier.
+    /// The flush or an earlier write failed.
     pub fn finish(self) -> io::Result<History> {
         let mut sink = self.sink();
         if let Some(mut file) = sink.file.take() {
@@ -129,7 +129,7 @@ impl Recorder {
     }
 
     fn sink(&self) -> MutexGuard<'_, Sink> {
-        // A panic while the lock was held ends the run anyway, and the events recorded before it remain valid.
+        // Ignore poisoning: a panic aborts the run anyway, and the events recorded so far are still valid.
         self.0.sink.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,11 +1,11 @@
 //! Checks availability.
 //!
-//! - A1: while there is a majority, calls to nodes that no fault hit succeed.
-//! - A2: without a majority, no call that needs one succeeds. A node that can respond does so within 5 s, and to
-//!   renewals within min(2 s, TTL / 4), even if only with an error.
+//! - A1: while a majority is available, calls to unaffected nodes succeed.
+//! - A2: without a majority, no call that needs a quorum succeeds. A reachable node always responds, possibly with an
+//!   error, within 5 s, or within min(2 s, TTL / 4) for renewals.
 //! - A3: after the last fault, writes succeed again.
 //!
-//! Faults and their ends need some time to take effect. What happens in the meantime isn't checked.
+//! Injecting or healing a fault takes a moment to have an effect, so calls close to either transition aren't checked.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,9 +15,9 @@ use crate::{
     history::{Answer, Call, ClientImpact, Request, RunNanos},
 };
 
-/// The number of failures that A1 always allows, because a connection may also break when a fault ends.
+/// A1 tolerates this many failures regardless of the call count, because healing a fault can also break connections.
 const FAILURES_ALWAYS_ALLOWED: usize = 3;
-/// The minimum number of write attempts after the last fault for which A3 expects a success.
+/// A3 only requires a successful write if at least this many were attempted after the last fault.
 const WRITES_MIN: usize = 10;
 /// Faults during which a node can still respond to its clients, at least with an error.
 const NODE_CAN_RESPOND: [&str; 12] = [
@@ -34,10 +34,10 @@ const NODE_CAN_RESPOND: [&str; 12] = [
     "wall_leap",
     "unread_log",
 ];
-/// The time after which an uncommitted renewal is answered `UNCONFIRMED`, unless a quarter of the TTL is shorter.
+/// A node responds `UNCONFIRMED` if a renewal doesn't commit within this timeout or TTL / 4, whichever is shorter.
 const RENEWAL_MAX: Duration = Duration::from_secs(2);
-/// Faults that A1 can't attribute to certain nodes: those of no particular node, of connections to clients, and of
-/// disks, because it can't be observed from outside when a node syncs or notices an error.
+/// Faults whose effects A1 can't attribute to specific nodes: cluster-wide faults, client connection faults and disk
+/// faults. For disk faults, the harness can't see when a node fsyncs or notices an error.
 const UNATTRIBUTABLE: [&str; 8] = [
     "client",
     "delay",
@@ -61,15 +61,16 @@ struct FaultPeriod<'a> {
     from: RunNanos,
     until: RunNanos,
     hit: BTreeSet<&'a str>,
-    /// Whether an active fault leaves no majority.
+    /// True if an active fault has cost the cluster its majority.
     none_left: bool,
-    /// Whether only writes need the missing majority, because only disks have stalled.
+    /// True if the majority was lost only to disk faults, which block writes but not reads.
     reads_go_on: bool,
-    /// Whether a fault is active that A1 can't attribute to certain nodes.
+    /// True if one of the [`UNATTRIBUTABLE`] faults is active.
     unclear: bool,
 }
 
-/// Divides the run where faults begin or end, and removes a margin on both sides in which they take effect.
+/// Splits the run at the start and end of every fault. Trims `margin` from both ends of each period, to give the
+/// transitions time to take effect.
 fn spans<'a>(case: &'a Case<'_>, margin: Duration) -> Vec<FaultPeriod<'a>> {
     let margin = ns(margin);
     let mut cuts: Vec<RunNanos> = vec![0, case.timeline.end];
@@ -122,7 +123,7 @@ fn with_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut Fi
         .filter(|period| 2 * period.hit.len() < nodes && !period.none_left && !period.unclear);
     for period in healthy {
         for call in calls_during(case, period) {
-            // Calls of the client library don't name their node.
+            // Calls made through the client library have no recorded node.
             let unhit = call.node.as_deref().is_some_and(|node| !period.hit.contains(node));
             if !unhit {
                 continue;
@@ -153,7 +154,7 @@ fn with_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut Fi
     }
 }
 
-/// Returns whether a failure isn't the cluster's fault: the client stopped, or requested something that doesn't exist.
+/// Returns true if a failure isn't the cluster's fault: the client stopped, or requested something that doesn't exist.
 fn is_expected_failure(reason: &str) -> bool {
     const FINE: [&str; 9] = [
         "GIVEN_UP",
@@ -188,8 +189,8 @@ fn without_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut
     }
 }
 
-/// Checks that each node that can respond does so in time. A call of the client library consists of many attempts, and
-/// a list or an overview of many pages, so these aren't checked.
+/// Checks that reachable nodes respond in time. Skips client library calls, lists and overviews, because each of them
+/// may consist of several RPCs.
 fn hangs(case: &Case<'_>, findings: &mut Findings<'_>) {
     for call in &case.history.calls {
         let Some(node) = &call.node else { continue };
@@ -218,21 +219,21 @@ fn hangs(case: &Case<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Returns whether the client itself decided to stop waiting.
+/// Returns true if the client itself decided to stop waiting.
 fn client_gave_up(answer: &Answer) -> bool {
     matches!(answer, Answer::Failed { reason } | Answer::Unknown { reason }
         if ["GIVEN_UP", "LEFT", "NO_ROOM"].contains(&reason.as_str()))
 }
 
-/// Returns the time within which a renewal must be answered, in nanoseconds. The shortest TTL counts. `None` = the log
-/// knows none of the leases.
+/// Returns the response timeout for a renewal in nanoseconds, based on the shortest TTL among `leases`. Returns `None`
+/// if none of the leases appears in the log.
 fn renewal_max(case: &Case<'_>, leases: &[i64]) -> Option<u64> {
     let known = leases.iter().filter_map(|id| case.witness.leases.get(*id));
     let ttls = known.flat_map(|lease| lease.renewals.iter().map(|(_, ttl_ms)| ttl_ms * 1_000_000));
     ttls.min().map(|shortest| ns(RENEWAL_MAX).min(shortest / 4))
 }
 
-/// Returns whether the node ran and its clients could reach it, from a margin before the call until a margin after it.
+/// Returns true if the node was running and reachable throughout the call, plus a margin on either side.
 fn can_answer(case: &Case<'_>, node: &str, call: &Call) -> bool {
     let margin = ns(case.options.fault_margin);
     let mut faults = case

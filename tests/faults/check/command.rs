@@ -1,4 +1,4 @@
-//! The command `faults check FILE…`.
+//! The `faults check FILE…` command.
 
 use std::{
     io::{self, Write as _},

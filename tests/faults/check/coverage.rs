@@ -1,4 +1,4 @@
-//! Counts what happened in a run, and rejects runs in which too little happened to prove anything.
+//! Counts notable events in a run, and fails runs that exercised too little to be meaningful.
 
 use std::fmt;
 
@@ -9,32 +9,32 @@ use crate::{
     replay::EventKind,
 };
 
-/// The minimum that must have happened in a run.
+/// The minimum coverage that a run must reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RequiredCoverage {
-    /// The minimum number of calls that were answered.
+    /// The minimum number of completed calls, including rejections.
     pub done: usize,
-    /// The minimum number of those during faults.
+    /// The minimum number of calls completed while a fault was active.
     pub done_during_faults: usize,
-    /// Whether a fault must have ended or paused the leader, or left it in a minority.
+    /// Requires a fault that killed or paused the leader, or partitioned it into a minority.
     pub leader_hit: bool,
-    /// Whether there must have been a time without a majority.
+    /// Requires a period without a majority.
     pub majority_lost: bool,
     /// The minimum number of leader changes.
     pub leader_changes: usize,
-    /// Whether a lease must have expired.
+    /// Requires a lease expiry.
     pub expiry: bool,
-    /// Whether some writes of unknown outcome must be in the log, and others not.
+    /// Requires at least one write with an unknown outcome that was committed, and at least one that wasn't.
     pub unknown_both_ways: bool,
-    /// Whether a watch must have been resumed.
+    /// Requires a resumed watch.
     pub resume: bool,
-    /// Whether a watch must have been reset because its history was compacted.
+    /// Requires a watch reset caused by compaction.
     pub compacted: bool,
-    /// Whether a node must have installed a snapshot, which is recorded as a fault of the kind `snapshot_installed`.
+    /// Requires a snapshot install, which harnesses record as a `snapshot_installed` pseudo-fault.
     pub snapshot_installed: bool,
 }
 
-/// Counts of what happened in a run.
+/// Counts of notable events in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     pub calls: usize,
@@ -50,7 +50,7 @@ pub struct Coverage {
     pub leader_changes: usize,
     pub snapshots_installed: usize,
     pub expiries: usize,
-    /// Attempts that changed nothing because an earlier one with the same request id had taken effect.
+    /// Retries that were deduplicated by request id.
     pub repeated: usize,
     pub watches: usize,
     pub changes: usize,

@@ -1,10 +1,10 @@
-//! Checks the fences in the log itself. `reads` checks what responses show of them.
+//! Checks fencing in the committed log. The `reads` module checks the same invariants in client responses.
 //!
-//! - N1: a deregistered incarnation of an instance doesn't return.
+//! - N1: a deregistered incarnation never reappears.
 //! - N3: the incarnations of an instance never decrease.
 //!
-//! An incarnation may return once its fence is gone, after a day of lease time or 100,000 later fences. Runs that are
-//! long enough for this aren't checked, and the report says so.
+//! A fence is evicted after a day of lease time or 100,000 newer fences, and the old incarnation may then register
+//! again. If a run is long enough to evict fences, this checker skips it and adds a note to the report.
 
 use roster::registry::RemoveReason;
 
@@ -21,7 +21,7 @@ const FENCES_MAX: usize = 100_000;
 #[derive(Default)]
 struct Lives {
     newest: i64,
-    /// The last incarnation that was deregistered, with the position.
+    /// The most recently deregistered incarnation, and the log position of its removal.
     over: Option<(i64, Position)>,
 }
 

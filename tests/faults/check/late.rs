@@ -1,10 +1,10 @@
-//! I7: no attempt is proposed after its deadline, wherever it was delayed between two nodes.
+//! I7: no attempt is proposed after its deadline, even if it was delayed between nodes.
 //!
-//! The log doesn't tell when a command was proposed, but that was after all earlier commands had been sent. So this
-//! checker detects a late attempt only if a command of another call precedes it.
+//! The log doesn't record when a command was proposed, but it gives a lower bound: every command earlier in the log
+//! must already have been sent. A late attempt is therefore only detected if it follows another call's command.
 //!
-//! A node counts the deadline from the arrival of the request. Attempts that a fault may have delayed on their way to
-//! the first node therefore aren't checked.
+//! A node starts the timeout when the request arrives, so attempts that a fault may have delayed between the client and
+//! the first node aren't checked.
 
 use std::time::Duration;
 
@@ -15,15 +15,14 @@ use crate::{
     replay::{Attempt, Group, Position},
 };
 
-/// The maximum time for which a node waits for a quorum, whatever deadline the caller sets.
+/// The server's cap on waiting for a quorum, regardless of the caller's deadline.
 const CALL_MAX: Duration = Duration::from_secs(5);
-/// The maximum age of the clock reading with which a node converts a deadline to the leader's clock. A clock fault
-/// still matters for this long after its end.
+/// A node converts deadlines to the leader's clock using a reading that may be this old. A clock fault can therefore
+/// affect deadlines for this long after it is healed.
 const CLOCK_READING_MAX: Duration = Duration::from_secs(2);
-/// Faults of the clocks that measure deadlines.
+/// Faults that affect the clocks used for deadlines.
 const CLOCKS: [&str; 3] = ["clock_rate", "clock_still", "clock_leap"];
-/// Faults of a node that delay the requests of its clients. If a node ends, these are lost with their connections
-/// instead.
+/// Node faults that delay client requests. Kills aren't listed, because they drop requests rather than delay them.
 const DELAYS_REQUESTS: [&str; 2] = ["pause", "no_files"];
 
 pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
@@ -37,7 +36,8 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
         let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal(case, it.call)).collect();
         let not_judged = latest.iter().filter(|latest| **latest == RunNanos::MAX).count();
         findings.count_checked("I7", group.commands.len().saturating_sub(not_judged));
-        // The last n commands need n attempts that could still have been proposed then.
+        // For every n, the last n commands must come from n distinct attempts. So at least n attempts must still have
+        // been within their deadline when the first of those commands was proposed.
         let late = (1..).zip(group.commands.iter().rev()).find(|(needed, position)| {
             let in_time = latest.iter().filter(|latest| **latest >= earliest[**position].at);
             in_time.count() < *needed
@@ -48,15 +48,15 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// A time before which a command can't have been proposed.
+/// A lower bound on the time a command was proposed.
 #[derive(Clone, Copy, Default)]
 struct EarliestProposal {
     at: RunNanos,
-    /// The call that was sent at that time, and whose command isn't later in the log.
+    /// The call that establishes the bound: it was sent at `at`, and its command is at or before this log position.
     call: Option<usize>,
 }
 
-/// Returns the earliest proposal at each position.
+/// Returns a lower bound on the proposal time for each log position.
 fn earliest_proposals(case: &Case<'_>) -> Vec<EarliestProposal> {
     let mut earliest = vec![EarliestProposal::default(); case.witness.end() + 1];
     for group in case.matches.groups.values() {
@@ -79,14 +79,15 @@ fn earliest_proposals(case: &Case<'_>) -> Vec<EarliestProposal> {
     earliest
 }
 
-/// Returns the attempt that became this command, if its response proves it.
+/// Returns the attempt that produced the command at `position`, if the responses identify it unambiguously.
 fn own_attempt<'g, 'h>(group: &'g Group<'h>, position: Position) -> Option<&'g Attempt<'h>> {
     let certain = |it: &&Attempt<'_>| it.call.request_id.is_none() && it.answered_by == [position];
     let mut own = group.attempts.iter().filter(certain);
     own.next().filter(|_| own.next().is_none() && !group.may_hide_retries())
 }
 
-/// Returns the latest time at which an attempt may have been proposed; `None` if it wasn't.
+/// Returns the latest time an attempt could legitimately have been proposed, or `None` if it definitely wasn't
+/// proposed.
 fn latest_proposal(case: &Case<'_>, call: &Call) -> Option<RunNanos> {
     #[allow(
         clippy::cast_possible_truncation,
@@ -98,14 +99,14 @@ fn latest_proposal(case: &Case<'_>, call: &Call) -> Option<RunNanos> {
     let until = call.sent + allowed + ns(case.options.late_slack);
     match call.answer {
         Answer::Failed { .. } => None,
-        // A write that was answered had been proposed before.
+        // A completed write was proposed before its response arrived.
         Answer::Done { .. } | Answer::Rejected { .. } => Some(call.ended),
         Answer::Unknown { .. } if may_be_delayed(case, call, until) => Some(RunNanos::MAX),
         Answer::Unknown { .. } => Some(until),
     }
 }
 
-/// Returns whether a fault may have delayed a request on its way to the first node, or affected a clock that measures
+/// Returns true if a fault may have delayed a request on its way to the first node, or affected a clock that measures
 /// its deadline.
 fn may_be_delayed(case: &Case<'_>, call: &Call, until: RunNanos) -> bool {
     let hits_node = |fault: &Fault| {

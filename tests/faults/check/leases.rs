@@ -1,13 +1,12 @@
 //! Checks the lifetime of leases.
 //!
-//! - L1: no client observes that a lease has expired earlier than one TTL after its last acknowledged renewal was sent.
-//! - L2: no lease outlives its last renewal by more than its TTL, one second, and the time in which no leader could
-//!   work.
-//! - L6: the client library reports that a lease may be lost before any client can observe its end.
+//! - L1: no client sees a lease expire less than one TTL after its last acknowledged renewal was sent.
+//! - L2: a lease expires at most TTL + 1 s after its last renewal, not counting time without a working leader.
+//! - L6: the client library reports that a lease may be lost before any client can see it expire.
 //!
-//! For L2, every linearizable call counts, not only lists. If it was sent after a lease should have ended, and was
-//! answered at a revision before the end, it proves that the lease still existed. Times without a leader are the
-//! periods in which no call was answered, so L2 detects little if there are few calls.
+//! L2 uses every linearizable call as evidence, not just lists: a response at a revision before the expiry shows that
+//! the lease still existed when the call was sent. Any period in which no write or renewal completed is assumed to be
+//! leaderless, so L2 is weak under light traffic.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +17,9 @@ use crate::{
     replay::{EventKind, Lease, LeaseEnd, Position},
 };
 
-/// Faults that may advance the clock that measures leases. Jumps of the wall clock don't affect it.
+/// Faults that can make the lease clock run ahead. Wall-clock jumps don't affect it.
 const LEASE_CLOCKS_AHEAD: [&str; 2] = ["clock_rate", "clock_leap"];
-/// Faults that may slow down or stop this clock.
+/// Faults that can slow down or stop the lease clock.
 const LEASE_CLOCKS_BEHIND: [&str; 3] = ["clock_rate", "clock_leap", "clock_still"];
 
 /// An acknowledged renewal: the index of the call, and its position in the log.
@@ -63,9 +62,11 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks that the client library doesn't report a lease as held for longer than one TTL after the last renewal in the
-/// log. That renewal was sent before any client observed its effect. This detects a library that reports a lease as
-/// held during a long time without a quorum, although nothing expires then.
+/// Checks that the client library stops reporting a lease as held within one TTL of its last committed renewal. The
+/// time a client first observed that renewal serves as an upper bound on when it was sent.
+///
+/// This catches a library that keeps reporting the lease as held through a long loss of quorum. Comparing with the
+/// expiry would miss that bug, because leases don't expire without a quorum.
 fn held_for_too_long(case: &Case<'_>, held: &HeldPeriod, findings: &mut Findings<'_>) {
     let Some(lease) = case.witness.leases.get(held.lease) else {
         return;
@@ -135,8 +136,9 @@ fn too_early(
     let ttls = shortest_from_here_on(lease);
     for (number, place) in renewals.iter().filter(|(_, place)| *place < end) {
         let call = &case.history.calls[*number];
-        // An answered attempt has its own command, which renews the lease. If the lease may have ended before that
-        // command, the outcome is that of the first attempt.
+        // Every acknowledged retry has its own command, which renews the lease, so the TTL runs from the retry. But if
+        // that command may have come after the expiry, it only returned the cached outcome, and the TTL runs from the
+        // first attempt.
         let renewed_by = if case.matches.last_commands[*number] < end {
             *number
         } else {
@@ -159,8 +161,8 @@ fn too_early(
     }
 }
 
-/// Returns how much earlier than promised a lease may appear to end. Each jump of a clock may add a step of the lease
-/// clock.
+/// Returns how early a lease may appear to expire. Each clock fault in the period adds to the tolerance, because it may
+/// have pushed the lease clock forward.
 fn slack(case: &Case<'_>, from: RunNanos, until: RunNanos) -> u64 {
     let faults = case.timeline.faults_within(from, until);
     let jumps = faults
@@ -169,7 +171,7 @@ fn slack(case: &Case<'_>, from: RunNanos, until: RunNanos) -> u64 {
     ns(case.options.lease_slack) + jumps * ns(case.options.clock_jump_credit)
 }
 
-/// Returns the shortest TTL of the lease from each renewal on, because a later renewal may have shortened it.
+/// Returns, for each renewal, the minimum TTL of that renewal and all later ones. A later renewal can shorten the TTL.
 fn shortest_from_here_on(lease: &Lease) -> Vec<u64> {
     let mut shortest = u64::MAX;
     let backwards = lease.renewals.iter().rev().map(|(_, ttl_ms)| {
@@ -191,7 +193,7 @@ fn scaled(span_ns: u64, factor: f64) -> u64 {
     (span_ns as f64 * factor) as u64
 }
 
-/// Checks from each renewal to the next one, or to the end, that no call proves that the lease existed for too long.
+/// Checks L2 for each interval between a renewal and the next renewal or the end of the lease.
 fn too_late(
     case: &Case<'_>,
     id: i64,
@@ -205,7 +207,7 @@ fn too_late(
         let before = next.map_or(case.witness.last_revision() + 1, |next| {
             case.witness.event(next).revision
         });
-        // The call that was sent last among those that prove that the lease still existed.
+        // Find the latest call that shows the lease was still alive.
         let Some((asked, call)) = case.order.last_sent_below(before) else {
             continue;
         };
@@ -231,7 +233,7 @@ fn too_late(
     }
 }
 
-/// Returns the latest time at which a renewal can have taken effect.
+/// Returns an upper bound on the time a renewal took effect.
 fn renewed_by(
     case: &Case<'_>,
     id: i64,
@@ -248,8 +250,8 @@ fn renewed_by(
         .fold(seen, RunNanos::min)
 }
 
-/// Returns how long a lease may exist beyond its TTL: the promised second, times without a leader, leader changes,
-/// clock faults, and the time to end the other leases that are due.
+/// Returns how long a lease may outlive its TTL: the guaranteed limit of one second, plus allowances for leaderless
+/// periods, leader changes, clock faults and the backlog of other expiring leases.
 fn allowance(case: &Case<'_>, place: Position, next: Option<Position>, from: RunNanos, until: RunNanos) -> u64 {
     let options = case.options;
     let from_index = case.witness.event(place).index;
@@ -275,7 +277,7 @@ fn allowance(case: &Case<'_>, place: Position, next: Option<Position>, from: Run
         + expired_between(case, place, next) * 1_000_000_000 / options.expiries_per_s.max(1)
 }
 
-/// Returns the number of leases that expired between two positions.
+/// Returns the number of leases that expired between two log positions.
 fn expired_between(case: &Case<'_>, place: Position, next: Option<Position>) -> u64 {
     let events = &case.witness.events[place..next.unwrap_or(case.witness.end())];
     events

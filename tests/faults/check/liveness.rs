@@ -1,7 +1,7 @@
 //! W11: in a cluster without faults, a watch is never far behind. On a node that is cut off from the majority, a watch
 //! ends once its age exceeds its `max_age`.
 //!
-//! Not checked: the delay of watchers whose client sometimes stops reading.
+//! Watchers that deliberately pause reading are exempt from the latency checks.
 
 use super::{Case, Findings, options::ns};
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
     history::{ClientImpact, RunNanos, Step, WatchStream},
 };
 
-/// The reason that the recorder sets if a node sent nothing for too long.
+/// The end reason recorded when a client times out waiting for the next message.
 const SILENT: &str = "DEADLINE";
 
 pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
@@ -20,7 +20,7 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks before each step that the view contains everything that had been observed long before.
+/// Checks that the watch never lags more than `watch_delay_max` behind what any client has observed.
 fn delays(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     if stream.slow {
         return;
@@ -117,8 +117,8 @@ fn cut_off(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks that a stream ends soon after its view exceeds the `max_age`. A single step with an older view is allowed,
-/// because a clock jump or a pause of the node can age the view at once.
+/// Checks that a stream ends soon after its view becomes older than `max_age`. A single watch step over the limit is
+/// tolerated, because a clock jump or a process pause can increase the age abruptly.
 fn too_old(case: &Case<'_>, stream: &WatchStream, max_age: u64, findings: &mut Findings<'_>) {
     let mut first: Option<&Step> = None;
     for step in &stream.steps {

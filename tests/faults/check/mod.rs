@@ -1,25 +1,24 @@
 //! Checks recorded histories: each checker verifies one invariant.
 //!
-//! A checker compares what clients recorded with the committed log of the nodes. A violation always contradicts a
-//! promise of Roster, whatever retries, pauses, delays and unknown outcomes the run contained. Where a history leaves
-//! several explanations open, the checker chooses the one in which the cluster behaved correctly. Each module names
-//! what its checkers can't detect.
+//! The checkers compare what clients observed with the nodes' committed log. They are conservative: retries, pauses,
+//! delays and unknown outcomes must never cause a false positive, so an ambiguous history is resolved in the cluster's
+//! favour. Each module documents what it can't detect.
 //!
 //! | module | invariants |
 //! |---|---|
 //! | `order` | I3, I4b, I4c, I6, L3, R1, W9: one sweep through time, which finds each response's position in the log |
 //! | `writes` | I2, D1, N2: the responses to writes |
 //! | `late` | I7: attempts that are proposed after their deadline |
-//! | `reads`, `overviews` | I4a, I6, and N1, N3, L4, L5 where a wrong record shows their violation |
+//! | `reads`, `overviews` | I4a, I6; also N1, N3, L4, L5 when a read returns a record that violates them |
 //! | `watch`, `liveness` | W1 to W8, W10, W12, W13; W11 |
 //! | `leases` | L1, L2, L6 |
 //! | `fencing` | N1, N3 in the log itself |
 //! | `nodes` | R1, R2, R3, D2 |
 //! | `availability` | A1, A2, A3 |
-//! | `coverage` | whether enough happened in the run to prove anything |
+//! | `coverage` | the run exercised enough to be meaningful |
 //! | `wgl` | I5: a second check of linearizability, which uses neither revisions nor the order of the log |
 //!
-//! The [replay of the log](crate::witness) checks I1 and the log itself.
+//! The [log replay](crate::replay) checks I1 and the internal consistency of the log.
 
 mod availability;
 mod command;
@@ -54,7 +53,7 @@ use order::Order;
 use report::Findings;
 use timeline::Timeline;
 
-/// The input of the checkers.
+/// The input shared by all checkers.
 struct Case<'a> {
     history: &'a History,
     witness: &'a LogReplay,

@@ -1,9 +1,9 @@
 //! Checks what the nodes report about themselves.
 //!
-//! - R1: the term, the revision and the applied index of a node never go back. Only what a node applied in the last
-//!   moment before a `kill -9`, or what a power loss took, may be missing.
-//! - R2: on a cluster without faults, every node has everything that was acknowledged a while ago.
-//! - R3: the content hash of a node is that of the log at the same index.
+//! - R1: a node's term, revision and applied index never decrease. The exception is that a restarted node may be
+//!   missing entries that it applied just before a `kill -9`, or that it lost in a power cut.
+//! - R2: without faults, every node catches up with acknowledged writes within a bounded time.
+//! - R3: a node's content hash matches the hash of the replayed log at the same index.
 //! - D2: everything that a leader considers committed is synced on a majority.
 
 use std::collections::BTreeMap;
@@ -17,9 +17,10 @@ use crate::{
 /// Faults after which a node's data may be older than before, or missing.
 const DATA_CHANGED: [&str; 7] = ["wipe", "roll", "swap", "restore", "damage", "flipped", "torn"];
 
-/// Faults during which a node's writes fail or take long.
+/// Faults that make a node's disk writes slow or fail.
 const WRITES_LATE: [&str; 3] = ["disk", "slow_sync", "sync_error"];
-/// Faults that end only the process. Until the node is back, faults of other kinds follow, such as `kill_recovery`.
+/// Faults that terminate the process but leave its disk intact. The restart is recorded as a separate fault, such as
+/// `kill_recovery`.
 const PROCESS_ENDS: [&str; 3] = ["kill", "stop", "stopping"];
 
 pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
@@ -40,7 +41,7 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     durable(case, findings);
 }
 
-/// Checks R1. `life` contains the samples since the last start of the node before this sample.
+/// Checks R1. `previous` holds the node's most recent samples before `sample`, all taken from the same process.
 fn check_progress(case: &Case<'_>, life: &[&Sample], sample: &Sample, findings: &mut Findings<'_>) {
     let Some(earlier) = life.last().filter(|earlier| earlier.ended < sample.sent) else {
         return;
@@ -67,7 +68,7 @@ fn check_progress(case: &Case<'_>, life: &[&Sample], sample: &Sample, findings: 
     findings.add_violation("R1", story);
 }
 
-/// Returns the last sample whose state must have been on the disk when the node ended; `None` if that isn't known.
+/// Returns the last sample whose state must have reached the disk before the node exited, or `None` if unknown.
 fn written_before_end<'a>(case: &Case<'_>, life: &[&'a Sample], sample: &Sample) -> Option<&'a Sample> {
     let (first, last) = (life.first()?.sent, life.last()?.sent);
     let hits = |from: RunNanos| {
@@ -78,7 +79,7 @@ fn written_before_end<'a>(case: &Case<'_>, life: &[&'a Sample], sample: &Sample)
     if hits(last.saturating_sub(ns(case.options.fault_margin))).any(is_late) {
         return None;
     }
-    // A fault that ended an earlier process began before the first sample of this one.
+    // Ignore faults that began before this process's first sample, because they hit an earlier process.
     let since: Vec<&Fault> = hits(first).filter(|fault| fault.from >= first).collect();
     if since.iter().any(|fault| fault.kind == "power_cut") {
         return None;
@@ -93,7 +94,7 @@ fn line(sample: &Sample) -> String {
     format!("{} to {}: {sample:?}", time(sample.sent), time(sample.ended))
 }
 
-/// Checks R2: without faults, everything that a client had observed a while ago is on every node.
+/// Checks R2: without faults, every node reaches a revision within `calm_after` of a client observing it.
 fn check_catch_up(case: &Case<'_>, sample: &Sample, findings: &mut Findings<'_>) {
     let calm = ns(case.options.calm_after);
     let Some(then) = sample.sent.checked_sub(calm) else {

@@ -1,4 +1,4 @@
-//! The options of the checkers: tolerances, time limits and the required coverage.
+//! Checker options: tolerances, time limits and required coverage.
 
 use std::{fs, io, path::Path, time::Duration};
 
@@ -10,30 +10,28 @@ use crate::history::Run;
 /// The extension of the file that stores the options next to a history.
 const EXTENSION: &str = "options.json";
 
-/// Options of the checkers. The defaults are for real processes on a machine that is busy with the run.
+/// Checker options. The defaults suit real processes on a machine whose only load is the test itself.
 #[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct CheckOptions {
-    /// The maximum difference between the rates of two clocks. Roster's promises hold up to 0.001.
+    /// The maximum relative drift between two clocks. Roster's guarantees hold up to 0.001.
     pub drift: f64,
-    /// L1: how much earlier than promised a lease may appear to end. The checker already takes both times
-    /// conservatively, so little is needed.
+    /// L1: the tolerance for early expiry. It can be small, because the checker already uses conservative bounds for
+    /// the renewal and expiry times.
     pub lease_slack: Duration,
-    /// L1: the lease time that a jump of a leader's clock may add. It applies to each `clock_…` fault in the meantime.
+    /// L1: the extra tolerance for each clock fault that may have pushed the leader's lease clock forward.
     pub clock_jump_credit: Duration,
-    /// I7: how long after its deadline a write may still be proposed. A node counts the deadline from the arrival of
-    /// the request.
+    /// I7: the tolerance for proposing a write after its deadline. It is needed because a node only starts the timeout
+    /// when the request arrives.
     pub late_slack: Duration,
-    /// R1: how long before a `kill -9` a node may have applied what it lacks after the restart.
+    /// R1: entries applied within this window before a `kill -9` may be missing right after the restart.
     pub marker_max: Duration,
-    /// L2: how long after its TTL a lease may still exist. The promised limit is 1 s; the rest allows for a slow
-    /// machine.
+    /// L2: how long a lease may outlive its TTL. The guarantee is 1 s; the rest is slack for slow machines.
     pub expiry_max: Duration,
-    /// L2: how much longer a lease may exist for each leader change, in addition to the time in which nothing was
-    /// answered.
+    /// L2: the extra lease lifetime allowed per leader change, on top of the leaderless period itself.
     pub leader_change: Duration,
-    /// L2: the minimum length of a period without responses that counts as a time without a leader.
+    /// L2: a gap of at least this length between completed writes or renewals is treated as a leaderless period.
     pub silence_min: Duration,
-    /// L2: the number of leases that end per second when many are due at once.
+    /// L2: the assumed expiry rate when many leases are due at once.
     pub expiries_per_s: u64,
     /// W11: the maximum time between the acknowledgement of a change and its delivery to a watcher, in a cluster
     /// without faults.
@@ -42,28 +40,26 @@ pub struct CheckOptions {
     pub watch_end_max: Duration,
     /// W11: the `max_age` of a watch that doesn't set one.
     pub watch_max_age: Duration,
-    /// The time after the end of a fault until the cluster must behave as if there had been none.
+    /// The time the cluster is given to recover fully after a fault is healed.
     pub calm_after: Duration,
-    /// A1, W11: the time until nodes that a fault didn't hit work as before, and those that it hit notice it.
+    /// A1, W11: the time allowed for affected nodes to notice a fault and for the other nodes to return to normal.
     pub fault_margin: Duration,
-    /// A2: the time until a fault, or its end, has reached everything that it affects.
+    /// A2: the time it takes for injecting or healing a fault to take full effect.
     pub fault_edge: Duration,
-    /// A1: the minimum share of successful calls to nodes that no fault hit, while there is a majority; `None` = not
-    /// checked.
+    /// A1: the minimum success rate of calls to unaffected nodes while there is a majority. `None` disables the check.
     pub success_min: Option<f64>,
-    /// A2: the maximum duration of a call to a node that can respond. The promised limit is 5 s; the rest allows for a
-    /// slow machine.
+    /// A2: the maximum latency of a call to a reachable node. The guarantee is 5 s; the rest is slack for slow
+    /// machines.
     pub call_max: Duration,
-    /// A2: how much longer than min(2 s, TTL / 4) a renewal may take at a node that can respond.
+    /// A2: the slack added to the renewal latency limit of min(2 s, TTL / 4).
     pub renewal_slack: Duration,
-    /// A3: the time after the last fault within which a write must succeed.
+    /// A3: a write must succeed within this time after the last fault.
     pub recovery_max: Duration,
-    /// I5: the time limit of all searches together.
+    /// I5: the total time budget for all searches.
     pub wgl_time_max: Duration,
-    /// I5: the number of calls in a window over the whole state. It must be smaller if more than eight clients are
-    /// active.
+    /// I5: the number of calls per window in the whole-state search. Reduce it for more than eight concurrent clients.
     pub wgl_window: usize,
-    /// The minimum that must have happened in the run.
+    /// The minimum coverage that the run must reach.
     pub coverage: RequiredCoverage,
 }
 
@@ -112,8 +108,8 @@ impl CheckOptions {
         }
     }
 
-    /// Relaxes the time limits, for a machine on which other processes took the CPU time that the cluster needed.
-    /// Everything else is checked as usual.
+    /// Relaxes the time limits for a run in which other processes starved the cluster of CPU. Checks that don't depend
+    /// on timing are unaffected.
     #[must_use]
     pub fn on_a_busy_machine(self) -> Self {
         Self {
@@ -132,13 +128,13 @@ impl CheckOptions {
         }
     }
 
-    /// Returns options for simulated time, in which nothing is delayed by chance.
+    /// Returns tighter limits for simulated time, which has no scheduling jitter.
     #[must_use]
     pub fn in_simulated_time() -> Self {
         Self {
             late_slack: Duration::from_millis(100),
             expiry_max: Duration::from_secs(1),
-            // An idle watch receives its position at this interval, and then the message needs some time to arrive.
+            // An idle watch only advances once per progress interval. Allow for network latency on top.
             watch_delay_max: PROGRESS_DEFAULT + Duration::from_millis(250),
             watch_end_max: Duration::from_secs(1),
             calm_after: Duration::from_secs(2),

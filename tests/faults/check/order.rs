@@ -1,12 +1,12 @@
 //! Checks the order of calls in real time (I3, I4b, I4c, I6, L3, R1, W9).
 //!
-//! One sweep through time finds the position in the log for each response. Everything that a client had observed before
-//! the call was sent must be at or before this position.
+//! A single chronological sweep assigns each response a position in the log. That position must not precede the call's
+//! *floor*: the furthest position that any client had observed when the call was sent.
 //!
-//! The log is the linearization. I2 checks that each response is the sequential one at its position, and this module
-//! checks that the positions respect real time. Some responses fit several positions, such as a read between two writes
-//! or a renewal that was sent twice. Then the first position that is late enough is chosen. By induction, no other
-//! choice could excuse what this one doesn't.
+//! The log is the linearization order. I2 checks that each response matches a sequential execution of the log, and this
+//! module checks that the order respects real time. Some responses fit several positions, such as a read between two
+//! writes or a renewal that was sent twice. The sweep picks the earliest valid position. This constrains later calls
+//! the least, so if any valid assignment exists, the sweep finds one.
 
 use std::collections::HashMap;
 
@@ -17,7 +17,7 @@ use crate::{
     replay::{Attempt, EventKind, Group, LogReplay, Matches, Position},
 };
 
-/// The observation that proved how far the log had come.
+/// The call or watch step that observed a log position, identified by its indexes in the history.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ObservedBy {
     Write(usize),
@@ -30,24 +30,23 @@ pub(super) enum ObservedBy {
 /// The result of the sweep.
 #[derive(Debug, Default)]
 pub(super) struct Order {
-    /// For each call, the position of its response.
+    /// For each call, the log position assigned to its response.
     pub(super) place: Vec<Option<Position>>,
-    /// For each call, the length of `shown` when the call was sent.
+    /// For each call, the length of `observations` when the call was sent.
     floor: Vec<usize>,
-    /// The furthest position that any client had observed, with the time of the observation. Both increase.
+    /// The observations that advanced the furthest log position seen by any client. Sorted by both time and position.
     shown: Vec<(RunNanos, Position, ObservedBy)>,
-    /// For each position, the time at which a client first observed it or a later one.
+    /// For each log position, the first time a client saw the log reach or pass it.
     first_seen: Vec<RunNanos>,
-    /// For each revision, the latest time at which a linearizable call was sent that was answered at that revision or
-    /// an earlier one, with the index of the call.
+    /// For each revision, the send time and index of the latest linearizable call served at or below that revision.
     last_sent: Vec<(RunNanos, Option<usize>)>,
 }
 
-/// The time of something that no client ever observed.
+/// The sentinel time for a log position that no client observed.
 pub(super) const NEVER: RunNanos = RunNanos::MAX;
 
 impl Order {
-    /// Returns the furthest position that any client had observed before a time, with the observation.
+    /// Returns the furthest log position that any client had observed before `at`, and who observed it.
     pub(super) fn observed_before(&self, at: RunNanos) -> Option<(Position, ObservedBy)> {
         let count = self.shown.partition_point(|(when, _, _)| *when < at);
         count
@@ -55,12 +54,12 @@ impl Order {
             .map(|last| (self.shown[last].1, self.shown[last].2))
     }
 
-    /// Returns when a client first observed this position or a later one, or [`NEVER`].
+    /// Returns the first time a client saw the log reach or pass `position`, or [`NEVER`].
     pub(super) fn first_seen(&self, place: Position) -> RunNanos {
         self.first_seen.get(place).copied().unwrap_or(NEVER)
     }
 
-    /// Returns the linearizable call that was sent last among those that were answered below a revision.
+    /// Returns the send time and index of the latest linearizable call served below `revision`.
     pub(super) fn last_sent_below(&self, revision: i64) -> Option<(RunNanos, usize)> {
         let below = usize::try_from(revision).ok()?.checked_sub(1)?;
         let (at, call) = self.last_sent[below.min(self.last_sent.len() - 1)];
@@ -117,7 +116,7 @@ fn answers<'a>(matches: &'a Matches<'_>) -> HashMap<usize, &'a [Position]> {
         .collect()
 }
 
-/// A step of the sweep. At the same time, calls begin before others end, because such calls are concurrent.
+/// An event in the sweep. `Sent` sorts first, so a call that starts exactly when another ends is treated as concurrent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Moment {
     Sent(usize),
@@ -165,7 +164,7 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    /// Records that a client has observed a position.
+    /// Records that a client has observed a log position.
     fn observe(&mut self, at: RunNanos, place: Position, by: ObservedBy) {
         if self.order.shown.last().is_none_or(|(_, before, _)| *before < place) {
             self.order.shown.push((at, place, by));
@@ -173,10 +172,10 @@ impl Sweep<'_, '_, '_> {
     }
 
     fn write(&mut self, at: RunNanos, number: usize) {
-        // The outcome may be that of an earlier attempt.
+        // A deduplicated retry returns an earlier attempt's outcome, so use the first attempt's floor.
         let floor = self.order.floor_of(self.first_attempts[number]);
         let candidates = self.answered_by.get(&number).copied().unwrap_or_default();
-        // I2 and D1 report responses without a command.
+        // A response with no matching command is reported by I2 or D1.
         let Some(last) = candidates.last() else { return };
         self.findings.count_checked("I3", 1);
         let late_enough = candidates
@@ -190,8 +189,8 @@ impl Sweep<'_, '_, '_> {
         self.observe(at, place, ObservedBy::Write(number));
     }
 
-    /// Reports a write whose position isn't after everything that had been observed before it was sent. The kind of the
-    /// observation decides which invariant is violated.
+    /// Reports a write that is ordered at or before a log position observed before the write was sent. The violated
+    /// invariant depends on the kind of observation.
     fn out_of_order(&mut self, number: usize, place: Position, floor: Option<(Position, ObservedBy)>) {
         let Some((floor, by)) = floor else { return };
         let checker = match by {
@@ -253,8 +252,7 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    /// Returns the first position of a revision that a client received. If the log never reached it, the revision was
-    /// lost (D1).
+    /// Returns the first log position at `revision`. Reports data loss (D1) if the log never reached that revision.
     fn known(&mut self, revision: i64, tell: impl FnOnce(Description) -> Description) -> Option<Position> {
         let place = self.witness.first_at(revision);
         if place.is_none() {
@@ -322,8 +320,8 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    /// Checks a renewal that was confirmed or whose lease wasn't found. The log must contain it in a record that ends
-    /// at the revision of the response, after everything that had been observed before it was sent.
+    /// Checks a renewal response with a definite outcome (renewed or not found). The renewal must appear in a log entry
+    /// that ends at the response's revision, and must come after everything observed before the request was sent.
     fn renewal(&mut self, at: RunNanos, number: usize, revision: i64, results: &[Renewed]) {
         let confirmed = |result: &&Renewed| result.outcome != RenewOutcome::Unconfirmed && result.lease > 0;
         let confirmed: Vec<&Renewed> = results.iter().filter(confirmed).collect();
@@ -365,8 +363,8 @@ impl Sweep<'_, '_, '_> {
         self.observe(at, through, ObservedBy::Renewal(number));
     }
 
-    /// Returns the positions at which the log contains all of these renewals with these results, in one log record that
-    /// ends at this revision.
+    /// Returns the positions of all log entries that end at `revision` and contain every renewal in `results` with the
+    /// same outcome.
     fn renewed_at(&self, revision: i64, results: &[&Renewed]) -> Vec<Position> {
         let leases = &self.witness.leases;
         let id = results[0].lease;
@@ -379,7 +377,8 @@ impl Sweep<'_, '_, '_> {
         let renewals = renewals.iter().map(|(place, _)| *place).take_while(there);
         let places = renewals.chain(refusals.iter().copied().take_while(there));
         let mut places: Vec<Position> = places.filter(|place| self.holds(*place, revision, results)).collect();
-        // If the caller chose the lease id, one revision may have renewals that found no lease and others that did.
+        // With client-chosen lease ids, a revision can have both failed and successful renewals of the same id, so the
+        // two lists may interleave.
         places.sort_unstable();
         places
     }
@@ -415,8 +414,8 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    /// Checks commands that no response belongs to, which come from attempts of unknown outcome. The n-th of these
-    /// commands needs n attempts that were sent before a client observed anything later.
+    /// Checks commands with no matching response, which come from attempts with an unknown outcome. Pairs the commands
+    /// with those attempts in order. Each attempt must have been sent before any client saw the log reach its command.
     fn unanswered(&mut self, matches: &Matches<'_>) {
         for group in matches.groups.values() {
             let taken: Vec<Position> = group.attempts.iter().filter_map(|it| self.order.place[it.at]).collect();
@@ -438,7 +437,7 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    /// Computes when each position was first observed, and until when each revision was the latest one.
+    /// Computes when each log position was first observed, and the last time each revision was known to be current.
     fn compute_observation_times(&mut self) {
         let order = &mut self.order;
         order.first_seen = vec![NEVER; self.witness.end() + 1];
@@ -468,8 +467,7 @@ impl Sweep<'_, '_, '_> {
     }
 }
 
-/// Returns the attempts that may be in the log although no response tells their position, in the order in which they
-/// were sent.
+/// Returns, in send order, the attempts that may have been committed without the client seeing a response.
 fn sent_without_answer<'g, 'h>(group: &'g Group<'h>) -> Vec<&'g Attempt<'h>> {
     let unknown = |attempt: &&Attempt<'_>| matches!(attempt.call.answer, Answer::Unknown { .. });
     let unknown: Vec<_> = group.attempts.iter().filter(unknown).collect();
@@ -488,8 +486,8 @@ fn is_so(told: &Renewed, renewal: roster::registry::RenewalOutcome) -> bool {
     }
 }
 
-/// Returns the revision at which a linearizable call was answered. A `REVISION_MISMATCH` doesn't tell it, because it
-/// contains the revision of the record.
+/// Returns the revision at which a linearizable call was served. Returns `None` for `REVISION_MISMATCH`, which carries
+/// the record's revision rather than the registry's.
 pub(super) fn linearizable_revision(call: &Call) -> Option<i64> {
     match (&call.request, &call.answer) {
         (request, _) if request.is_stale_read() => None,
@@ -501,7 +499,7 @@ pub(super) fn linearizable_revision(call: &Call) -> Option<i64> {
                 ..
             },
         ) => {
-            // A node knows without a quorum that there is no lease 0.
+            // Ignore lease 0: it can never exist, so a node can respond without consulting a quorum.
             let asked_for = |result: &&Renewed| result.lease > 0;
             let mut results = results.iter().filter(asked_for);
             let confirmed = results.any(|result| result.outcome != RenewOutcome::Unconfirmed);

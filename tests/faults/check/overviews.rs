@@ -1,7 +1,7 @@
-//! Checks overviews of leases, services and namespaces, including their order (I4a, I6).
+//! Checks the contents and order of overviews, i.e. reads of leases, services and namespaces (I4a, I6).
 //!
-//! The remaining time of a lease depends on lease time, which also advances without a new revision. So it must be the
-//! remaining time at some log record at which the registry had the revision of the response.
+//! Lease time keeps advancing while the revision stays the same, so a revision doesn't determine a lease's remaining
+//! time exactly. The checker accepts the range of values that were possible while the response's revision was current.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,21 +13,21 @@ use crate::{
     replay::{ExpectedRecord, Lease, LogReplay, service_of},
 };
 
-/// A row as it must be.
+/// The expected value of a row.
 #[derive(Debug)]
 enum ExpectedRow {
     Lease(ExpectedLease),
     Exactly(Row),
 }
 
-/// A lease as it must be at a revision.
+/// The expected state of a lease at a revision.
 #[derive(Debug)]
 struct ExpectedLease {
     lease: i64,
     own: bool,
     /// The TTLs that the lease had while the registry was at the revision.
     ttl_ms: BTreeSet<u64>,
-    /// The minimum and the maximum of the remaining time.
+    /// The lower and upper bound on the remaining time.
     remaining_ns: [u64; 2],
     instances: u32,
 }
@@ -106,8 +106,8 @@ fn expected(replay: &LogReplay, revision: i64, of: Overview, live_records: &Live
     }
 }
 
-/// Returns the parts of the selected keys, in their order. This is the order of the API, which differs from that of the
-/// joined texts.
+/// Returns the selected keys, split into components and sorted. The API sorts by component, which gives a different
+/// order than sorting the joined strings.
 fn in_order<'s>(live_records: &'s LiveRecords<'_>, which: impl Fn(&ExpectedRecord) -> bool) -> BTreeSet<Vec<&'s str>> {
     let those = live_records.iter().filter(|(_, shown)| which(shown));
     those.map(|(key, _)| parts(key)).collect()
@@ -154,13 +154,13 @@ fn namespaces(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
     namespaces.into_iter().map(row).map(ExpectedRow::Exactly).collect()
 }
 
-/// Returns what a response may contain about a live lease at any position of a revision.
+/// Returns the range of values that a response at `revision` may report for a live lease.
 fn at(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, instances: u32) -> ExpectedLease {
     let clock = |place| replay.event(place).clock_ns;
     let (first, last) = (replay.first_at(revision).unwrap_or(0), replay.last_at(revision));
-    // Log records without an effect have no position, but they also advance lease time, up to that of the next event.
+    // Tick entries advance lease time without producing an event, so the upper bound is the next event's lease time.
     let until = if last < replay.end() { clock(last + 1) } else { u64::MAX };
-    // The renewal that was in force when the revision was created, and those before the next revision.
+    // Consider the renewal in effect when the revision was created, and all later renewals up to the next revision.
     let held = lease
         .renewals
         .partition_point(|(place, _)| *place <= first)

@@ -2,11 +2,11 @@
 //!
 //! - I4a: a linearizable read at revision r returns the state at revision r: every record that was requested, and
 //!   nothing else.
-//! - I6: the same applies to stale reads. A response isn't older than its age says, nor than the caller allows. A
-//!   response with unconfirmed renewals is marked as stale.
+//! - I6: a stale read also returns the exact state at its revision, and is no older than its reported age or the
+//!   caller's `max_age`. A response with unconfirmed renewals is marked as stale.
 //!
-//! A wrong record may violate a more specific invariant: a deregistered incarnation has returned (N1), an earlier
-//! incarnation has returned (N3), the record has outlived its lease (L4), or its lease never existed (L5).
+//! A wrong record may violate a more specific invariant: a deregistered incarnation has reappeared (N1), an older
+//! incarnation has reappeared (N3), the record has outlived its lease (L4), or its lease never existed (L5).
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::{
     replay::{ExpectedRecord, LeaseEnd, LogReplay, matches, same},
 };
 
-/// The content of a read that found nothing.
+/// The reply to a read that found nothing.
 static NOTHING: Reply = Reply::Read {
     stale: false,
     age_ns: None,
@@ -29,7 +29,7 @@ static NOTHING: Reply = Reply::Read {
     partial: false,
 };
 
-/// A list, an overview or a snapshot that is to be compared with the state at its revision.
+/// A list, overview or watch snapshot to compare with the state at its revision.
 #[derive(Clone, Copy)]
 enum ReadCheck<'a> {
     List(&'a Call, &'a Selector, &'a [Record]),
@@ -148,7 +148,7 @@ fn answer(
 /// The first difference between a response and the state.
 struct Wrong<'a> {
     key: Key,
-    /// The record in the response; `None` = a record is missing.
+    /// The offending record in the response, or `None` if a record is missing or out of order.
     record: Option<&'a Record>,
     problem: String,
 }
@@ -215,7 +215,7 @@ fn within<'s>(
     }))
 }
 
-/// Returns the first record that isn't in the order of the keys.
+/// Finds the first record that is out of key order.
 fn order(records: &[Record]) -> Option<Wrong<'_>> {
     let parts = |record: &Record| -> Vec<String> { record.key.splitn(3, '/').map(str::to_owned).collect() };
     let pair = records.windows(2).find(|pair| parts(&pair[0]) >= parts(&pair[1]))?;
@@ -261,7 +261,7 @@ fn invariant_of(call: &Call) -> &'static str {
     if call.request.is_stale_read() { "I6" } else { "I4a" }
 }
 
-/// Adds the event that created the record's version at a revision.
+/// Adds the event that last changed `key` at or before `revision`.
 fn add_last_change(case: &Case<'_>, key: &str, revision: i64, story: Description) -> Description {
     let version = case.witness.records.version_at(key, revision);
     match version.and_then(|version| case.witness.event_of(version.revision)) {
@@ -313,7 +313,7 @@ fn unconfirmed_is_stale(call: &Call, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks that a response is as fresh as it says, and as the caller requested.
+/// Checks a response against its reported age and the caller's freshness requirements.
 fn freshness(case: &Case<'_>, call: &Call, findings: &mut Findings<'_>) {
     let Answer::Done {
         revision,
@@ -367,7 +367,7 @@ fn freshness(case: &Case<'_>, call: &Call, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks that a response contains everything that any client had observed before the response's age began.
+/// Checks that a stale response includes everything that any client had observed at least `age` before the call.
 fn check_age(case: &Case<'_>, call: &Call, revision: i64, age: u64, findings: &mut Findings<'_>) {
     #[allow(
         clippy::cast_possible_truncation,
@@ -390,8 +390,8 @@ fn check_age(case: &Case<'_>, call: &Call, revision: i64, age: u64, findings: &m
     }
 }
 
-/// Returns for how long the clock of the node may have stood still: the total length of the faults that slowed or
-/// stopped it. A clock that jumps ahead only makes ages too great.
+/// Returns an upper bound on the time that the node's clock lost: the total duration of the faults that slowed or
+/// stopped it. Forward jumps are ignored, because overestimating an age is safe.
 fn clock_stopped_for(case: &Case<'_>, call: &Call, age: u64) -> u64 {
     let from = call.sent.saturating_sub(age + ns(case.options.calm_after));
     let here = |nodes: &[String]| call.node.as_ref().is_none_or(|node| nodes.contains(node));

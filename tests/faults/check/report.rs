@@ -1,11 +1,11 @@
-//! The report of the checkers.
+//! Collects and prints the checkers' results.
 
 use std::{collections::BTreeMap, fmt};
 
 use super::Coverage;
 use crate::{description::Description, history::History};
 
-/// The maximum number of violations per checker that the report describes. The rest is only counted.
+/// The maximum number of violations described per checker. Further violations are only counted.
 const DESCRIBED_MAX: usize = 5;
 
 /// All checkers, in the order of the report.
@@ -20,33 +20,33 @@ pub(super) const CHECKERS: [&str; 40] = [
 pub struct Violation {
     /// The name of the invariant.
     pub checker: &'static str,
-    /// A description of the contradiction, with the seed and the command that repeats the run.
+    /// A description of the violation, including the seed and the command that reproduces the run.
     pub description: String,
 }
 
 /// The result of checking a history.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// For each checker, the number of things that it checked.
+    /// The number of items examined by each checker.
     pub checked: Vec<(&'static str, usize)>,
-    /// The first violations of each checker.
+    /// The first few violations found by each checker.
     pub violations: Vec<Violation>,
-    /// The number of all violations, including those that aren't described.
+    /// The total number of violations, including those omitted from `violations`.
     pub violation_count: usize,
-    /// Counts of what happened in the run.
+    /// Counts of notable events in the run.
     pub coverage: Coverage,
     /// Notes about checks that couldn't be completed.
     pub notes: Vec<String>,
 }
 
 impl Report {
-    /// Returns whether all invariants hold and enough happened in the run.
+    /// Returns true if all invariants hold and the run reached the required coverage.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.violation_count == 0
     }
 
-    /// Returns the names of the checkers that found violations, each once.
+    /// Returns the distinct names of the checkers that found violations.
     #[must_use]
     pub fn rejected_by(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.violations.iter().map(|violation| violation.checker).collect();
@@ -104,7 +104,7 @@ impl<'a> Findings<'a> {
         }
     }
 
-    /// Counts things that a checker has checked.
+    /// Adds `count` to the number of items that `checker` has examined.
     pub(super) fn count_checked(&mut self, checker: &'static str, count: usize) {
         *self.checked.entry(checker).or_default() += count;
     }

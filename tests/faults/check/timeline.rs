@@ -1,9 +1,9 @@
-//! The times of faults, and the periods without responses.
+//! Tracks when faults were active and when the cluster was silent, i.e. completed no writes or renewals.
 
 use super::{CheckOptions, options::ns, order::linearizable_revision};
 use crate::history::{Fault, History, RunNanos};
 
-/// The kind of fault with which a harness records that a node installed a snapshot. It does no harm.
+/// The pseudo-fault that harnesses use to record a snapshot install. It doesn't disrupt the cluster.
 pub(super) const SNAPSHOT_INSTALLED: &str = "snapshot_installed";
 
 /// The faults and the silent periods of a run.
@@ -11,9 +11,9 @@ pub(super) const SNAPSHOT_INSTALLED: &str = "snapshot_installed";
 pub(super) struct Timeline {
     /// The time at which the run ended.
     pub(super) end: RunNanos,
-    /// The faults with their beginning and end, in the order of their beginning.
+    /// The faults as (start, end, fault), sorted by start time.
     pub(super) faults: Vec<(RunNanos, RunNanos, Fault)>,
-    /// Periods in which no node answered a call that goes through the log, each with the total length of earlier ones.
+    /// The periods in which no write or renewal completed, as (start, end, total length of all earlier periods).
     silences: Vec<(RunNanos, RunNanos, u64)>,
 }
 
@@ -23,8 +23,7 @@ impl Timeline {
         let mut end = 0;
         for call in &history.calls {
             end = end.max(call.ended);
-            // Reads don't count: a leader whose disk stalls can still answer them with a quorum of other nodes, but
-            // commits nothing.
+            // Ignore reads: a leader with a stalled disk can still serve them, even though it can't commit anything.
             let reads = call.request.is_read();
             if !reads && linearizable_revision(call).is_some() {
                 answered.push(call.ended);
@@ -55,7 +54,7 @@ impl Timeline {
         }
     }
 
-    /// Returns whether no fault is active at any time from `from` through `until`.
+    /// Returns true if no fault is active at any time from `from` through `until`.
     pub(super) fn is_calm(&self, from: RunNanos, until: RunNanos) -> bool {
         self.faults_within(from, until).next().is_none()
     }
@@ -66,12 +65,12 @@ impl Timeline {
         began.filter(move |(_, end, _)| *end >= from).map(|(_, _, fault)| fault)
     }
 
-    /// Returns when the last fault ended; `None` if there was none.
+    /// Returns when the last fault ended, or `None` if there was none.
     pub(super) fn last_fault_over(&self) -> Option<RunNanos> {
         self.faults.iter().map(|(_, end, _)| *end).max()
     }
 
-    /// Returns how much of a period is silent.
+    /// Returns the total time between `from` and `until` that falls into silent periods.
     pub(super) fn silence_within(&self, from: RunNanos, until: RunNanos) -> u64 {
         let first = self.silences.partition_point(|(_, end, _)| *end <= from);
         let after = self.silences.partition_point(|(begin, _, _)| *begin < until);

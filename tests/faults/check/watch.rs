@@ -1,23 +1,22 @@
 //! Checks watches: after each step, the watcher's view is the state at its position, restricted to its selector.
 //!
-//! The checker follows each stream step by step. From the log, it derives how the view must change between two
-//! positions. Each record that changed must be delivered in its latest version if the selector matches it, or as a
-//! removal if the selector matched only the previous version. The kind of difference decides which invariant is
-//! violated:
+//! The checker walks each stream step by step, and derives the expected changes between two watch positions from the
+//! log. For each changed record, the watch must deliver the latest version if it matches the selector, or a removal if
+//! only the previous version matched. Each kind of discrepancy maps to an invariant:
 //!
 //! | | |
 //! |---|---|
 //! | W1 | a record that the selector doesn't match |
-//! | W2 | an older change after a newer one, or out of order within a step; a position that goes back |
+//! | W2 | changes out of order, within or across steps; a watch position that moves backwards |
 //! | W3 | a change that is delivered twice |
 //! | W4 | a change that is never delivered |
-//! | W5 | a change that is delivered later than others of its revision |
+//! | W5 | a revision whose changes are split across steps |
 //! | W6 | a change that is missing right after a resume; a view that is replaced without a reset |
-//! | W7 | progress that overtakes a change, or goes back |
+//! | W7 | a progress notification that skips an undelivered change or moves backwards |
 //! | W8 | (in `reads`) a snapshot that isn't the state at its position |
 //! | W10 | a change that isn't in the log |
 //! | W12 | after a resume, a change at or before the requested position |
-//! | W13 | a record, or a reason for a removal, that isn't the one in the log |
+//! | W13 | a record or removal reason that differs from the log |
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -34,7 +33,8 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Returns the invariant that a delivered record violates by itself; `W8` if it is correct by itself.
+/// Checks a delivered record in isolation and returns the invariant it violates. Falls back to `W8` if the record
+/// itself is valid.
 pub(super) fn violated_invariant(case: &Case<'_>, selector: &Selector, record: &Record) -> &'static str {
     let version = case.witness.records.changed_at(&record.key, record.mod_revision);
     match version.and_then(|version| version.shown.as_ref()) {
@@ -45,12 +45,12 @@ pub(super) fn violated_invariant(case: &Case<'_>, selector: &Selector, record: &
     }
 }
 
-/// A change that should have been delivered. If it never is, it violates the invariant `missing`.
+/// An overdue change. `missing` is the invariant to report if it never arrives.
 struct PendingChange {
     revision: i64,
     step: usize,
     missing: &'static str,
-    /// The invariant that it violates if it is delivered later.
+    /// The invariant to report if the change arrives in a later step.
     late: &'static str,
 }
 
@@ -64,11 +64,11 @@ enum ChangeStatus {
     Wrong,
 }
 
-/// The change of a record that a step delivered.
+/// The change that a watch step delivered for one record.
 enum DeliveredChange {
-    /// A put of this version, or a removal.
+    /// A put with the given `mod_revision`, or a removal if `None`.
     As(Option<i64>),
-    /// A change that is wrong by itself.
+    /// An invalid change, which has already been reported.
     Wrong,
 }
 
@@ -76,12 +76,12 @@ enum DeliveredChange {
 struct StreamChecker<'c, 'a> {
     case: &'c Case<'a>,
     stream: &'c WatchStream,
-    /// The position up to which the view is complete; `None` = there is no view yet.
+    /// The revision up to which the view is complete, or `None` if there is no view yet.
     position: Option<i64>,
-    /// The `mod_revision` of each record in the view, as far as this stream delivered it.
+    /// The `mod_revision` of each record in the view. Excludes records delivered only by earlier streams.
     view: HashMap<&'c str, i64>,
     pending: BTreeMap<&'c str, PendingChange>,
-    /// Whether the stream starts after a position and hasn't delivered anything yet.
+    /// True if this is a resumed stream that hasn't delivered anything yet.
     resumes: bool,
 }
 
@@ -223,11 +223,11 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         self.position = Some(step.revision.max(position));
     }
 
-    /// Checks that the changes of a step are in the order of their revisions, and then of their keys.
+    /// Checks that the changes in a step are sorted by revision, then by key.
     fn in_order(&self, step: &Step, findings: &mut Findings<'_>) {
         let wrong = step.changes.windows(2).find(|pair| {
             let (one, next) = (&pair[0], &pair[1]);
-            // W3 reports a repeated key.
+            // Duplicate keys are reported by W3.
             one.key != next.key && (one.revision, parts(&one.key)) > (next.revision, parts(&next.key))
         });
         if let Some(pair) = wrong {
@@ -303,7 +303,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             );
             return Some(("W2", problem));
         }
-        // After a node has installed a snapshot, it only knows that the record exists by now.
+        // After installing a snapshot, a node sends a diff in which every change carries the step's revision.
         let is_difference = change.revision == step.revision && record.mod_revision < step.revision;
         if change.revision != record.mod_revision && !is_difference {
             let problem = format!(
@@ -346,7 +346,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         })
     }
 
-    /// Notes the changes between two positions that should have been delivered, but weren't.
+    /// Marks the changes in `(after, through]` that the step should have delivered, but didn't, as overdue.
     fn add_pending(
         &mut self,
         after: i64,
@@ -364,7 +364,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         for (revision, key) in records.changed_between(selector, after, through) {
             let (before, now) = (standing(key, after), standing(key, through));
             match delivered.get(key.as_str()) {
-                // The change was already reported as wrong, so it isn't also missing.
+                // Already reported as wrong, so don't report it as missing too.
                 Some(DeliveredChange::Wrong) => continue,
                 Some(DeliveredChange::As(came)) if *came == now => continue,
                 None if before.is_none() && now.is_none() => continue,
@@ -388,7 +388,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
 
 const LEFT: &str = "LEFT_SELECTOR";
 
-/// Returns the parts of a key, which define the order of keys. The order of their texts is different.
+/// Splits a key into its components. Keys sort by component, not as plain strings.
 fn parts(key: &Key) -> Vec<&str> {
     key.splitn(3, '/').collect()
 }

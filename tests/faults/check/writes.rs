@@ -1,12 +1,12 @@
 //! Checks the responses to writes against the log.
 //!
-//! - I2: every write that was answered is in the log exactly once, with the request and the response that the client
-//!   recorded. The log contains no write that certainly failed, and none that no client sent.
+//! - I2: every completed write is in the log exactly once, with the request and response that the client recorded. The
+//!   log contains no writes that were reported as not applied, or that no client sent.
 //! - D1: no acknowledged write is missing from the log.
 //! - N2: no write with an outdated incarnation was acknowledged.
 //!
-//! Not detected: duplicates of a call of the client library. The library retries internally, so the log may contain
-//! such a call any number of times.
+//! Duplicate writes from the client library aren't detected. The library retries internally, so one of its calls may
+//! legitimately appear in the log any number of times.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,7 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
 
 /// Checks that the log explains every response.
 fn answered(case: &Case<'_>, contents: &WriteIdentity, group: &Group<'_>, findings: &mut Findings<'_>) {
-    // All attempts with one request id receive the outcome of one command.
+    // Attempts that share a request id are deduplicated, so they all get the same command's outcome.
     let share_outcome = matches!(contents, WriteIdentity::Request(_));
     let mut from_one: BTreeMap<(Position, usize), usize> = BTreeMap::new();
     for attempt in &group.attempts {

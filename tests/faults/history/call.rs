@@ -4,27 +4,27 @@ use serde::{Deserialize, Serialize};
 
 use super::{Key, Mark, RunNanos};
 
-/// One attempt of a call. A retry of the same call by the same client is another attempt.
+/// One attempt of a call. Each retry is recorded as a separate attempt.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Call {
     /// The id of the call. It is unique in the run, and all attempts of the call share it.
     pub id: u64,
-    /// The number of the attempt, from 0.
+    /// The attempt number, starting at 0.
     #[serde(default)]
     pub attempt: u32,
-    /// The client. It has one call at a time, except on streams.
+    /// The client id. A client has at most one call in flight, except on streams.
     pub client: u32,
     /// The node that was called, if the client knows it.
     #[serde(default)]
     pub node: Option<String>,
-    /// The time before the client could send the first byte.
+    /// A timestamp taken just before the request was sent.
     pub sent: RunNanos,
-    /// The time after the client read the response or gave up.
+    /// A timestamp taken just after the client read the response or gave up.
     pub ended: RunNanos,
     /// The request id, which all attempts share. Ids that the client library generates aren't recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// The timeout that the client gave to the node, in nanoseconds; 0 = not recorded, so not checked.
+    /// The timeout sent with the request, in nanoseconds. If 0, it wasn't recorded and isn't checked.
     #[serde(default)]
     pub deadline_ns: u64,
     /// The request.
@@ -46,7 +46,7 @@ pub enum Request {
         key: Key,
         /// The incarnation; 0 = not fenced.
         incarnation: i64,
-        /// The lease that is to hold the instance, if any.
+        /// The lease to attach the instance to, if any.
         hold: Hold,
         /// The mark that identifies this call in the log.
         mark: Mark,
@@ -60,12 +60,12 @@ pub enum Request {
         keys: Vec<Key>,
         /// The incarnation of each instance.
         incarnation: i64,
-        /// The shared lease that is to hold the instances, or [`Hold::Permanent`].
+        /// The shared lease to attach the instances to, or [`Hold::Permanent`].
         hold: Hold,
         /// The mark that each instance carries.
         mark: Mark,
     },
-    /// A change of some fields of a record. Of these, the checkers need only the mark.
+    /// A partial update of a record. The mark is the only updated field that the checkers need.
     Update {
         /// The instance's key.
         key: Key,
@@ -103,7 +103,7 @@ pub enum Request {
     Renew {
         /// The lease ids.
         leases: Vec<i64>,
-        /// Whether the client sent it on a KeepAlive stream.
+        /// True if the client sent it on a KeepAlive stream.
         #[serde(default)]
         stream: bool,
     },
@@ -111,7 +111,7 @@ pub enum Request {
     Get {
         /// The record's key.
         key: Key,
-        /// Whether the read has consistency `STALE`.
+        /// True if the read has consistency `STALE`.
         #[serde(default)]
         stale: bool,
         /// The maximum age of a stale read.
@@ -125,7 +125,7 @@ pub enum Request {
     List {
         /// The records to list.
         selector: Selector,
-        /// Whether the read has consistency `STALE`.
+        /// True if the read has consistency `STALE`.
         #[serde(default)]
         stale: bool,
         /// The maximum age of a stale read.
@@ -135,11 +135,11 @@ pub enum Request {
         #[serde(default)]
         min_revision: i64,
     },
-    /// A read of leases, services or namespaces, with all of its pages or only the first ones.
+    /// A read of leases, services or namespaces. The client may stop before the last page.
     Overview {
-        /// The subject of the overview.
+        /// The kind of overview.
         of: Overview,
-        /// Whether the read has consistency `STALE`.
+        /// True if the read has consistency `STALE`.
         #[serde(default)]
         stale: bool,
         /// The maximum age of a stale read.
@@ -152,13 +152,13 @@ pub enum Request {
 }
 
 impl Request {
-    /// Returns whether this is a read, which can't change anything.
+    /// Returns true if the request is read-only.
     #[must_use]
     pub fn is_read(&self) -> bool {
         matches!(self, Self::Get { .. } | Self::List { .. } | Self::Overview { .. })
     }
 
-    /// Returns whether this is a read with consistency `STALE`.
+    /// Returns true if this is a read with consistency `STALE`.
     #[must_use]
     pub fn is_stale_read(&self) -> bool {
         matches!(
@@ -168,7 +168,7 @@ impl Request {
     }
 }
 
-/// The subject of an overview.
+/// The read RPCs that return leases, services or namespaces rather than instance records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Overview {
@@ -186,7 +186,7 @@ pub enum Overview {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Hold {
-    /// The instance's own lease, which starts and ends with it.
+    /// A dedicated lease, which is created and removed with the instance.
     Own {
         /// The TTL in milliseconds.
         ttl_ms: u64,
@@ -197,7 +197,7 @@ pub enum Hold {
     Permanent,
 }
 
-/// The records of the namespace `default` that a list or a watch selects. All conditions that are set must hold.
+/// Selects records in the `default` namespace for a list or watch. A record must meet every condition that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
     /// The names of the services; empty = every service.
@@ -206,7 +206,7 @@ pub struct Selector {
     /// A prefix of the service's name.
     #[serde(default)]
     pub prefix: Option<String>,
-    /// Whether to select only instances that are `UP` and have a weight above 0.
+    /// If true, selects only instances that are `UP` and have a weight above 0.
     #[serde(default)]
     pub serving: bool,
     /// A tag that the instance must have.
@@ -235,14 +235,14 @@ pub enum Answer {
         /// The API's reason code.
         reason: String,
     },
-    /// A failure that certainly had no effect: its outcome is `not_applied`, or the node failed before it proposed
-    /// anything. For reads, any failure.
+    /// A definite failure: the outcome is `not_applied`, or the call failed before anything was proposed. All failed
+    /// reads are in this category.
     Failed {
         /// The API's reason code, or the transport's error.
         reason: String,
     },
-    /// A failure that may have had an effect: its outcome is `unknown`, or the connection or the deadline ended the
-    /// call.
+    /// An ambiguous failure, which may still have taken effect: the outcome is `unknown`, the connection broke, or the
+    /// call timed out.
     Unknown {
         /// The API's reason code, or the transport's error.
         reason: String,
@@ -257,12 +257,12 @@ pub enum Reply {
     Record(Record),
     /// The result of a BatchRegister.
     Batch {
-        /// Whether it created a revision.
+        /// True if the batch created a new revision.
         changed: bool,
     },
     /// The result of a Deregister or a Revoke.
     Gone {
-        /// Whether the instance or the lease existed.
+        /// True if the instance or the lease existed.
         existed: bool,
     },
     /// The result of a Grant.
@@ -276,10 +276,10 @@ pub enum Reply {
     Renewed(Vec<Renewed>),
     /// The result of a Get, a List or an Overview.
     Read {
-        /// Whether the header marks the response as stale.
+        /// True if the header marks the response as stale.
         #[serde(default)]
         stale: bool,
-        /// The upper bound of its age, if the response has one.
+        /// An upper bound on the response's age, if the server sent one.
         #[serde(default)]
         age_ns: Option<u64>,
         /// The records, in the order received.
@@ -287,7 +287,7 @@ pub enum Reply {
         /// The rows of an overview, in the order received.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         rows: Vec<Row>,
-        /// Whether the client stopped before the last page.
+        /// True if the client stopped before the last page.
         #[serde(default)]
         partial: bool,
     },
@@ -301,13 +301,13 @@ pub enum Row {
     Lease {
         /// The lease id.
         lease: i64,
-        /// Whether it is an instance's own lease, which starts and ends with it.
+        /// True for a dedicated lease, false for a shared lease.
         own: bool,
         /// The TTL in milliseconds.
         ttl_ms: u64,
-        /// The time that is left, in nanoseconds of lease time.
+        /// The remaining lifetime, in nanoseconds of lease time.
         remaining_ns: u64,
-        /// The number of its instances.
+        /// The number of attached instances.
         instances: u32,
     },
     /// The key of an instance that the requested lease holds.
@@ -316,7 +316,7 @@ pub enum Row {
     Service {
         /// `namespace/service`.
         service: String,
-        /// The numbers of instances that are STARTING, UP, DRAINING and DOWN.
+        /// The instance counts for STARTING, UP, DRAINING and DOWN, in that order.
         by_status: [u32; 4],
         /// The highest `mod_revision` of its instances.
         mod_revision: i64,
@@ -342,7 +342,7 @@ pub struct Renewed {
     /// The number of instances that the lease holds.
     #[serde(default)]
     pub instances: u32,
-    /// Whether the response's header said `stale`; `None` = not recorded.
+    /// The `stale` flag in the response header, or `None` if it wasn't recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stale: Option<bool>,
 }

@@ -3,14 +3,14 @@
 use roster::{model::Instance, wire::instance::instance_to_proto};
 use sha2::{Digest as _, Sha256};
 
-/// Returns the first eight bytes (big-endian) of the SHA-256 over the instance's protobuf form, without its wall-clock
-/// times and with its metadata in order. The digest is never 0, which means "no digest".
+/// Returns the first eight bytes (big-endian) of the SHA-256 of the instance's protobuf encoding, with wall-clock times
+/// removed and metadata sorted. Never returns 0, which is reserved for "no digest".
 #[must_use]
 pub fn digest(instance: &Instance) -> u64 {
     use prost::Message as _;
     let mut message = instance_to_proto(instance);
     (message.registered_at, message.updated_at) = (None, None);
-    // A protobuf map has no defined order, but the model's metadata is sorted.
+    // Protobuf maps have no defined order, so hash the model's sorted metadata instead.
     message.metadata.clear();
     let mut hash = Sha256::new_with_prefix(message.encode_to_vec());
     for (name, value) in instance.spec.metadata.iter() {
@@ -19,7 +19,7 @@ pub fn digest(instance: &Instance) -> u64 {
     number(hash)
 }
 
-/// Hashes a text with its length before it, so that adjacent texts stay distinct.
+/// Hashes a string with a length prefix, so that the boundaries between strings are unambiguous.
 pub(super) fn hash_text(hash: &mut Sha256, text: &str) {
     hash.update((text.len() as u64).to_be_bytes());
     hash.update(text);

@@ -8,7 +8,7 @@ use std::{
 
 use super::{Call, Durable, Event, Fault, HeldPeriod, NodeHash, NodeLog, Run, Sample, WatchStream};
 
-/// Everything that one run recorded. Unless stated otherwise, events are in the order in which they ended.
+/// Everything that one run recorded. Unless stated otherwise, events are in the order they ended.
 #[derive(Clone, Debug, PartialEq)]
 pub struct History {
     /// A description of the run.
@@ -21,17 +21,15 @@ pub struct History {
     pub held: Vec<HeldPeriod>,
     /// The faults.
     pub faults: Vec<Fault>,
-    /// The status samples of the nodes, in the order in which they were taken.
+    /// The status samples of the nodes, in the order they were taken.
     pub samples: Vec<Sample>,
-    /// The log records of the nodes, in the order in which they were dumped. The records of a node may come in several
-    /// parts, and parts may overlap.
+    /// The nodes' log entries, in the order they were dumped. A node's log may be dumped in several overlapping parts.
     pub logs: Vec<NodeLog>,
-    /// The content hashes of the nodes, in the order in which they were requested.
+    /// The content hashes of the nodes, in the order they were requested.
     pub hashes: Vec<NodeHash>,
-    /// The changes of what the nodes have synced, in the order in which they happened.
+    /// Updates to each node's synced index, in chronological order.
     pub durable: Vec<Durable>,
-    /// Whether the last line was incomplete, as after the recorder was killed. The history contains everything before
-    /// it.
+    /// True if the last line was incomplete, e.g. because the recorder was killed. All earlier lines are included.
     pub cut_short: bool,
 }
 
@@ -43,20 +41,20 @@ pub enum HistoryError {
     Io {
         /// The path of the file.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// A complete line isn't an event.
+    /// A complete line failed to parse.
     #[error("line {line}: invalid event: {source}")]
     Line {
-        /// The line number, from 1.
+        /// The line number, starting at 1.
         line: usize,
         /// The parse error.
         #[source]
         source: serde_json::Error,
     },
-    /// The first event doesn't describe the run, or another one does, too.
+    /// The `run` event is missing, duplicated or not first.
     #[error("invalid history: expected one `run`, as its first event")]
     Run,
 }
@@ -79,10 +77,10 @@ impl History {
         }
     }
 
-    /// Creates a history from events, of which the first must describe the run.
+    /// Creates a history from a sequence of events that starts with [`Event::Run`].
     ///
     /// # Errors
-    /// [`HistoryError::Run`] if the first event doesn't describe the run, or another one does, too.
+    /// [`HistoryError::Run`] if the `run` event is missing, duplicated or not first.
     pub fn from_events(events: impl IntoIterator<Item = Event>) -> Result<Self, HistoryError> {
         let mut events = events.into_iter();
         let Some(Event::Run(run)) = events.next() else {
@@ -96,7 +94,7 @@ impl History {
     /// Adds an event.
     ///
     /// # Errors
-    /// [`HistoryError::Run`] if the event describes the run.
+    /// [`HistoryError::Run`] if the event is an [`Event::Run`].
     pub fn add(&mut self, event: Event) -> Result<(), HistoryError> {
         match event {
             Event::Run(_) => return Err(HistoryError::Run),
@@ -112,8 +110,8 @@ impl History {
         Ok(())
     }
 
-    /// Reads a history from JSON lines. Empty lines and lines that begin with `#` are skipped. If the last line has no
-    /// line break and isn't an event, it is left out and `cut_short` is set.
+    /// Reads a history from JSON lines, skipping empty lines and `#` comments. If the last line is unterminated and
+    /// fails to parse, it is dropped and `truncated` is set.
     ///
     /// # Errors
     /// Any [`HistoryError`].
@@ -161,7 +159,7 @@ impl History {
         file.flush()
     }
 
-    /// Returns all events: the run, what clients recorded, faults, samples, and finally the data of the nodes.
+    /// Returns all events, grouped by kind and starting with [`Event::Run`].
     pub fn events(&self) -> impl Iterator<Item = Event> + '_ {
         std::iter::once(Event::Run(self.run.clone()))
             .chain(self.calls.iter().cloned().map(Event::Call))

@@ -1,7 +1,7 @@
 //! A digest of the fields that a write sets.
 //!
-//! It is computed twice: from what the client sends, and from the command in the log. The two conversions share only
-//! this file, so a field that is lost or changed on the way is noticed.
+//! The digest is computed once from the client's request and once from the command in the log. The two paths extract
+//! the fields independently, so a field that is dropped or altered in between causes a mismatch.
 
 use roster::{
     model::InstanceSpec,
@@ -14,8 +14,8 @@ use super::digest::{hash_text, number};
 /// A field of a request: its name and its value.
 pub type RequestField = (&'static str, String);
 
-/// Returns the first eight bytes (big-endian) of the SHA-256 over the fields of each instance, in the order of their
-/// names. The digest is never 0, which means "not recorded".
+/// Returns the first eight bytes (big-endian) of the SHA-256 of each instance's fields, sorted by name. Never returns
+/// 0, which is reserved for "not recorded".
 #[must_use]
 pub fn request_digest(instances: impl IntoIterator<Item = Vec<RequestField>>) -> u64 {
     let mut hash = Sha256::new();
@@ -29,7 +29,7 @@ pub fn request_digest(instances: impl IntoIterator<Item = Vec<RequestField>>) ->
     number(hash)
 }
 
-/// Returns the same digest for a command of the log; 0 = the command sets no such fields.
+/// Returns the [`request_digest`] of a command in the log, or 0 if the command doesn't set any instance fields.
 #[must_use]
 pub fn command_digest(command: &Command) -> u64 {
     match command {

@@ -1,4 +1,4 @@
-//! Converts log records of a history to entries of the registry, and commands to the requests that caused them.
+//! Decodes the log entries in a history, and converts commands back to client requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use roster::{
 
 use crate::history::{self, MARK, Mark, Request};
 
-/// Decodes an entry, whether the history contains its encoded form or its requests.
+/// Decodes an entry from either its protobuf or its hand-written form.
 ///
 /// # Errors
-/// A description of what is invalid.
+/// The entry is malformed.
 pub fn entry(entry: &history::Entry) -> Result<Entry, String> {
     if let Some(encoded) = &entry.encoded {
         let bytes = from_hex(encoded).ok_or("invalid hex")?;
@@ -56,8 +56,7 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     bytes.map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
 }
 
-/// Converts a request of a hand-written history to a command, with default values for everything that the request
-/// doesn't contain.
+/// Converts a request from a hand-written history to a command, filling in defaults for the missing fields.
 fn command(request: &Request) -> Result<Command, String> {
     Ok(match request {
         Request::Register {
@@ -174,7 +173,8 @@ fn parse_key(text: &str) -> Result<InstanceKey, String> {
     ))
 }
 
-/// Returns the client's request that became this command; `None` for settings, which no recorded client changes.
+/// Converts a command back to the client's request. Returns `None` for format and settings changes, which test clients
+/// never send.
 #[must_use]
 pub fn command_to_request(command: &Command) -> Option<Request> {
     let mark = |spec: &InstanceSpec| -> Mark { spec.metadata.get(MARK).map(Text::to_string).unwrap_or_default() };

@@ -29,11 +29,11 @@ struct Fold<'w> {
     naive_steps_left: u64,
     leases: LeaseModel,
     remembered: Remembered,
-    /// The current records. The `before` of a change is the same object as the `after` of the previous one.
+    /// The current records. Each `Arc` is shared between one change's `after` and the next change's `before`.
     shown: HashMap<Key, Arc<ExpectedRecord>>,
 }
 
-/// A log record whose events are being derived.
+/// The replay's progress through a single log entry.
 struct Cursor {
     index: u64,
     term: u64,
@@ -44,7 +44,7 @@ struct Cursor {
     changes: BTreeMap<i64, Vec<Change>>,
 }
 
-/// Replays the log, and computes the content hash at the indexes `asked`.
+/// Replays the log, computing the content hash at each of `hash_indexes`.
 pub(super) fn fold(log: &[&NodeLog], asked: &BTreeSet<u64>, options: ReplayOptions, replay: &mut LogReplay) {
     let mut fold = Fold {
         witness: replay,
@@ -123,7 +123,7 @@ impl Fold<'_> {
         }
     }
 
-    /// Checks that the naive model does the same, unless its limit is reached.
+    /// Checks that the naive model produces the same result as the registry, until the model's step budget runs out.
     fn compare(&mut self, index: LogIndex, entry: &Entry, applied: &Applied) {
         let state = self.registry.state();
         let content = (state.instance_count() + state.lease_count()) as u64 + 8;
@@ -183,7 +183,7 @@ impl Fold<'_> {
         self.event(cursor, EventKind::Expired(lease), revision);
     }
 
-    /// Ends a lease in the lease model. The changes at that revision must remove exactly the instances that it held.
+    /// Ends a lease in the lease model, and checks that `revision` removes exactly the instances attached to the lease.
     fn end(&mut self, cursor: &Cursor, id: u64, revision: i64) {
         let held = self.leases.end(id).unwrap_or_default();
         let gone: BTreeSet<Key> = cursor.changes.get(&revision).map_or_else(BTreeSet::new, |changes| {
@@ -217,7 +217,8 @@ impl Fold<'_> {
             repeats,
         };
         if repeats.is_some() && revision <= cursor.revision {
-            // The attempt receives the outcome of the first one, with its revision. It only renews the lease.
+            // A deduplicated retry gets the first attempt's outcome and revision. Its only effect is to renew the
+            // lease.
             self.renew_repeated(position, &request, reply);
             return self.event(cursor, what(request), cursor.revision);
         }
@@ -289,7 +290,7 @@ impl Fold<'_> {
         self.event(cursor, what(request), revision);
     }
 
-    /// Renews the lease that a repeated attempt asked for, if it still exists.
+    /// Renews the lease that a deduplicated retry refers to, if the lease still exists.
     fn renew_repeated(&mut self, position: usize, request: &Request, reply: &CommandReply) {
         let lease = match (&reply.result, request) {
             (Ok(Outcome::Registered { instance, .. }), _) => instance.lease.map(|(id, _)| id.0),
@@ -319,7 +320,7 @@ impl Fold<'_> {
         }
     }
 
-    /// Moves a record from its present lease to another one, or to none.
+    /// Detaches a record from its current lease and attaches it to the lease `to`, if any.
     fn move_to_lease(&mut self, position: usize, key: &Key, to: Option<u64>) {
         let from = self.shown.get(key).map_or(0, |shown| shown.record.lease).unsigned_abs();
         if from != 0 && Some(from) != to && self.leases.detach(from, key) {
@@ -382,7 +383,7 @@ impl Fold<'_> {
     }
 }
 
-/// Gives all invalid fields the same problem, because the naive model doesn't tell them apart.
+/// Normalizes the `problem` in `InvalidField` rejections, because the naive model doesn't distinguish between problems.
 fn without_problems(applied: &Applied) -> Applied {
     let mut applied = applied.clone();
     for reply in &mut applied.replies {

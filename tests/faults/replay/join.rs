@@ -1,15 +1,14 @@
-//! Joins the nodes' logs into one (I1).
+//! Merges the nodes' logs into one and checks that they agree (I1).
 
 use std::collections::BTreeMap;
 
 use super::Flaw;
 use crate::history::NodeLog;
 
-/// Returns the log records by index, and whether the log is complete. An incomplete log can't be used to check anything
-/// else.
+/// Returns the merged log in index order, and whether it is complete. The other checkers need a complete log.
 ///
-/// At each index, all nodes that have the record must have the same term and contents. No index may be missing, and
-/// terms must not decrease. A record that one node has committed counts, whether or not others have it.
+/// All nodes that have an entry at an index must agree on its term and payload. There must be no gaps, and terms must
+/// not decrease. An entry is included even if only one node reports it as committed.
 pub(super) fn join<'a>(logs: &'a [NodeLog], flaws: &mut Vec<Flaw>) -> (Vec<&'a NodeLog>, bool) {
     let mut is_complete = true;
     let mut log: BTreeMap<u64, &NodeLog> = BTreeMap::new();

@@ -1,5 +1,5 @@
-//! A model of leases alone, which implements the documented rules independently of the registry. It tells which leases
-//! an entry must end, and in which order.
+//! A reference model that implements the documented lease rules independently of the registry. It predicts which leases
+//! each entry must expire, and in which order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ pub(super) struct LeaseModel {
 }
 
 impl LeaseModel {
-    /// Advances lease time to the stamp, but never back. Returns lease time.
+    /// Advances lease time to `stamp_ns` unless it is already later, and returns the new lease time.
     pub(super) fn advance(&mut self, stamp_ns: u64) -> u64 {
         self.clock_ns = self.clock_ns.max(stamp_ns);
         self.clock_ns
@@ -43,7 +43,7 @@ impl LeaseModel {
         self.live.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
-    /// Renews a lease with this TTL (`None` = the present one). Returns the TTL; `None` if there is no such lease.
+    /// Renews a lease, optionally changing its TTL. Returns the resulting TTL, or `None` if the lease doesn't exist.
     pub(super) fn renew(&mut self, id: u64, ttl_ms: Option<u64>) -> Option<u64> {
         let clock = self.clock_ns;
         let lease = self.live.get_mut(&id)?;
@@ -74,7 +74,7 @@ impl LeaseModel {
         }
     }
 
-    /// Detaches an instance from a lease. Returns whether this ended the lease.
+    /// Detaches an instance from a lease. Returns true if this ended the lease.
     pub(super) fn detach(&mut self, id: u64, key: &Key) -> bool {
         let Some(lease) = self.live.get_mut(&id) else {
             return false;
@@ -87,14 +87,14 @@ impl LeaseModel {
         ends
     }
 
-    /// Ends a lease. Returns the keys of its instances; `None` if there is no such lease.
+    /// Ends a lease. Returns the keys of its instances, or `None` if there is no such lease.
     pub(super) fn end(&mut self, id: u64) -> Option<BTreeSet<Key>> {
         let lease = self.live.remove(&id)?;
         self.due.remove(&(lease.deadline_ns, id));
         Some(lease.keys)
     }
 
-    /// Returns the leases that an entry must end now, in order.
+    /// Returns the leases that the current entry must expire, in order.
     pub(super) fn due(&self) -> Vec<u64> {
         let (mut left, mut ends) = (REMOVALS_PER_ENTRY as usize, Vec::new());
         for (deadline, id) in &self.due {

@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 
 use super::Position;
 
-/// The reason for the end of a lease.
+/// The reason a lease ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
     /// The lease wasn't renewed in time.
     Expired,
     /// A client revoked the lease.
     Revoked,
-    /// An instance's own lease ended because the instance was removed, moved to another lease or became permanent.
+    /// A dedicated lease ended because its instance was removed, moved to another lease or became permanent.
     Released,
 }
 
 /// The history of one lease.
 #[derive(Clone, Debug)]
 pub struct Lease {
-    /// Whether it is an instance's own lease, which starts and ends with it.
+    /// True for a dedicated lease, false for a shared lease.
     pub own: bool,
-    /// The positions of the grant and of every renewal, each with the TTL in milliseconds.
+    /// The log position and TTL (in milliseconds) of the grant and of each renewal.
     pub renewals: Vec<(Position, u64)>,
-    /// The position and the reason of its end.
+    /// The log position at which the lease ended, and the reason.
     pub end: Option<(Position, LeaseEnd)>,
 }
 
@@ -30,9 +30,9 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub struct Leases {
     known: BTreeMap<i64, Lease>,
-    /// Leases that had ended before a repeated Grant created another one with the same id.
+    /// Ended leases whose id was later reused by a retried Grant.
     former: Vec<(i64, Lease)>,
-    /// The positions of renewals that found no lease.
+    /// The log positions of renewals that failed with "not found", by lease id.
     refused: BTreeMap<i64, Vec<Position>>,
 }
 
@@ -63,19 +63,20 @@ impl Leases {
         }
     }
 
-    /// Returns the positions of renewals that found no lease with this id.
+    /// Returns the log positions at which renewing this lease failed with "not found".
     #[must_use]
     pub fn refusals(&self, id: i64) -> &[Position] {
         self.refused.get(&id).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the latest lease with this id; `None` = there never was one.
+    /// Returns the most recent lease with this id, if any.
     #[must_use]
     pub fn get(&self, id: i64) -> Option<&Lease> {
         self.known.get(&id)
     }
 
-    /// Returns all leases that are live at some point, by id. `had` tells whether an event had happened by then.
+    /// Returns the leases that are live after a prefix of the log, by id. `is_applied` must return true for the
+    /// positions in that prefix.
     #[must_use]
     pub fn live(&self, had: impl Fn(Position) -> bool) -> BTreeMap<i64, &Lease> {
         let former = self.former.iter().map(|(id, lease)| (*id, lease));
@@ -86,7 +87,7 @@ impl Leases {
         former.chain(self.iter()).filter(live).collect()
     }
 
-    /// Returns the latest lease of each id, in the order of the ids.
+    /// Iterates over the most recent lease for each id, in id order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
         self.known.iter().map(|(id, lease)| (*id, lease))
     }

@@ -1,4 +1,4 @@
-//! Assigns the commands of the log to calls, by request id or by unique contents.
+//! Matches commands in the log to client calls, by request id or by their unique contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use roster::{
 use super::{EventKind, ExpectedRecord, LogReplay, Position, rejection_name, same};
 use crate::history::{self, Answer, Call, History, Request};
 
-/// The request id or the contents by which a command is recognized.
+/// The key used to match a command to its call.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteIdentity {
     /// The request id of a recorded call.
@@ -30,36 +30,37 @@ pub enum WriteIdentity {
 pub struct Attempt<'h> {
     /// The recorded call.
     pub call: &'h Call,
-    /// The index in the history's calls.
+    /// The index into `History::calls`.
     pub at: usize,
-    /// The commands that may have produced the response, which have the same revision and the same reply. An attempt
-    /// that changed nothing, because an earlier one had, received the reply of that one.
+    /// The commands whose revision and reply match this attempt's response. A deduplicated retry matches the original
+    /// command rather than its own.
     pub answered_by: Vec<Position>,
 }
 
-/// All writes with the same contents, and their commands.
+/// The attempts and commands that share a [`WriteIdentity`].
 #[derive(Clone, Debug, Default)]
 pub struct Group<'h> {
-    /// The attempts, in the order in which they were sent.
+    /// The attempts, in send order.
     pub attempts: Vec<Attempt<'h>>,
-    /// The positions of the commands, in the order of the log.
+    /// The log positions of the commands, in ascending order.
     pub commands: Vec<Position>,
 }
 
-/// All writes and all commands.
+/// The result of matching calls to commands.
 #[derive(Debug, Default)]
 pub struct Matches<'h> {
-    /// The groups by contents.
+    /// The attempts and commands of each write.
     pub groups: BTreeMap<WriteIdentity, Group<'h>>,
-    /// For each call, the first attempt with the same request id, or the call itself. A response may contain the
-    /// outcome of any attempt.
+    /// For each call, the index of the first attempt with the same request id, or its own index if it has no id.
+    /// Because of deduplication, a write may have taken effect as early as its first attempt.
     pub first_attempts: Vec<usize>,
     /// For each call, the last command with the same request id or contents; 0 = none.
     pub last_commands: Vec<Position>,
 }
 
 impl WriteIdentity {
-    /// Returns the contents of a write without a request id; `None` for anything else.
+    /// Derives an identity from the contents of a write, for use when it has no request id. Returns `None` for reads
+    /// and renewals.
     #[must_use]
     pub fn of(request: &Request) -> Option<Self> {
         Some(match request {
@@ -77,8 +78,8 @@ impl WriteIdentity {
 }
 
 impl Group<'_> {
-    /// Returns whether some attempts were made by the client library, which retries internally, so that one attempt may
-    /// become several commands. Such attempts don't name a node.
+    /// Returns true if any attempt went through the client library, i.e. has no recorded node. The library retries
+    /// internally, so one recorded attempt may produce several commands.
     #[must_use]
     pub fn may_hide_retries(&self) -> bool {
         self.attempts.iter().any(|attempt| attempt.call.node.is_none())
@@ -133,7 +134,7 @@ impl<'h> Matches<'h> {
     }
 }
 
-/// Returns whether a call's response is that of the command at a position.
+/// Returns true if the call's response matches the reply to the command at `position`.
 fn is_answer(call: &Call, replay: &LogReplay, position: Position) -> bool {
     let EventKind::Command {
         reply, repeats: None, ..
@@ -177,8 +178,8 @@ fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
     }
 }
 
-/// Returns whether a rejection is that of the command. `REVISION_MISMATCH` contains the record's revision, all others
-/// that of the registry.
+/// Returns true if a recorded rejection matches the command's reply. `REVISION_MISMATCH` carries the record's revision;
+/// all other rejections carry the registry's.
 fn is_same_rejection(revision: i64, reason: &str, reply: &CommandReply) -> bool {
     match &reply.result {
         Err(Rejection::RevisionMismatch { current, .. }) => {

@@ -1,4 +1,4 @@
-//! Replays the committed log, which shows what really happened, whatever clients were told.
+//! Replays the committed log to establish the ground truth that client observations are checked against.
 //!
 //! [`join`] merges the nodes' logs into one, [`decode`] decodes its entries, and [`fold`] applies them to the registry
 //! itself, to the naive model and to a separate model of leases. All three must agree. The result is a sequence of
@@ -42,43 +42,43 @@ pub use records::{ExpectedRecord, Records, Version, matches, same, service_of};
 /// A position in the sequence of events: 0 = before the first event, n = just after the n-th event.
 pub type Position = usize;
 
-/// An effect of the log: the renewals of a log record, the expiry of a lease, or a command.
+/// One effect of a log entry: its batch of renewals, a lease expiry, or a command.
 #[derive(Clone, Debug)]
 pub struct Event {
     /// The log index.
     pub index: u64,
-    /// The term of the log record.
+    /// The term of the log entry.
     pub term: u64,
-    /// Lease time after the log record's stamp, in nanoseconds.
+    /// The lease time at which the entry was applied, in nanoseconds.
     pub clock_ns: u64,
     /// The registry's revision after this event.
     pub revision: i64,
-    /// The registry's revision after the whole log record. Responses to renewals contain it.
+    /// The registry's revision after the whole log entry. This is the revision that renewal responses report.
     pub record_revision: i64,
     /// The kind of event.
     pub what: EventKind,
-    /// The changes of instance records, all at `revision`.
+    /// The changes to instance records, all at `revision`.
     pub changes: Vec<RecordChange>,
 }
 
 /// The kind of an event.
 #[derive(Clone, Debug)]
 pub enum EventKind {
-    /// The renewals of one log record, each with its lease id.
+    /// The renewals of one log entry, each with its lease id.
     Renewals(Vec<(i64, RenewalOutcome)>),
     /// The expiry of a lease.
     Expired(i64),
     /// A command.
     Command {
-        /// The client's request that became the command.
+        /// The client request that produced the command.
         request: Box<Request>,
-        /// A digest of the fields that it sets (see `request_digest`).
+        /// A digest of the fields that the command sets (see `request_digest`).
         request_digest: u64,
         /// The reply for the caller.
         reply: Box<CommandReply>,
         /// The call's request id.
         request_id: Option<RequestId>,
-        /// The position of an earlier attempt of the same call, if its outcome should still be remembered.
+        /// The position of the original command, if this is a retry that should be deduplicated.
         repeats: Option<Position>,
     },
 }
@@ -96,12 +96,12 @@ pub struct RecordChange {
     pub reason: Option<RemoveReason>,
 }
 
-/// A contradiction within the log itself.
+/// An inconsistency within the log itself.
 #[derive(Clone, Debug)]
 pub struct Flaw {
     /// The name of the violated invariant.
     pub checker: &'static str,
-    /// A description of the contradiction, with its place in the log.
+    /// A description of the inconsistency and where in the log it occurs.
     pub description: String,
 }
 
@@ -114,11 +114,11 @@ pub struct LogReplay {
     pub records: Records,
     /// The history of every lease.
     pub leases: Leases,
-    /// The registry's content hash, in hex, at every log index at which some node reported its own.
+    /// The expected content hash, in hex, for every log index at which a node reported a hash.
     pub hashes: BTreeMap<u64, String>,
-    /// Whether the log is complete, from its beginning to the last record.
+    /// True if no entries are missing from the start or the middle of the log.
     pub is_complete: bool,
-    /// The number of log records.
+    /// The number of log entries.
     pub log_records: usize,
     /// The first log index of each term, as (index, term) in ascending order.
     pub terms: Vec<(u64, u64)>,
@@ -126,15 +126,15 @@ pub struct LogReplay {
     first: Vec<Position>,
     /// Notes about checks that couldn't be completed.
     pub notes: Vec<String>,
-    /// Contradictions within the log.
+    /// Inconsistencies within the log.
     pub flaws: Vec<Flaw>,
 }
 
 /// The limits of the replay.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayOptions {
-    /// The maximum number of records that the naive model examines. It examines all of them for each command. At the
-    /// limit, it stops and adds a note.
+    /// The naive model's budget, in records scanned. The model scans every record for each command, so once the budget
+    /// runs out, the replay continues without it and adds a note.
     pub naive_steps_max: u64,
 }
 
@@ -174,7 +174,7 @@ impl LogReplay {
         self.events.len()
     }
 
-    /// Returns the first position at which the registry has reached a revision; `None` if it never did, or if the
+    /// Returns the first position at which the registry has reached a revision, or `None` if it never did, or if the
     /// revision is invalid.
     #[must_use]
     pub fn first_at(&self, revision: i64) -> Option<Position> {
@@ -182,7 +182,7 @@ impl LogReplay {
         self.first.get(at).copied()
     }
 
-    /// Returns the last position at which the registry hasn't gone beyond a revision.
+    /// Returns the last position whose revision is at most `revision`.
     #[must_use]
     pub fn last_at(&self, revision: i64) -> Position {
         let next = self.first_at(revision.saturating_add(1).max(0));
@@ -196,7 +196,7 @@ impl LogReplay {
         before.map_or(0, |event| event.revision)
     }
 
-    /// Returns the event that leads to a position.
+    /// Returns the event at `position`, counting from 1.
     ///
     /// # Panics
     /// At position 0, which is before the first event.
@@ -246,7 +246,7 @@ pub fn rejection_name(rejection: &Rejection) -> &'static str {
     }
 }
 
-/// Returns the API's name for the reason of a removal.
+/// Returns the API's name for a removal reason.
 #[must_use]
 pub fn reason_name(reason: RemoveReason) -> &'static str {
     match reason {

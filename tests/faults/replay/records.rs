@@ -1,4 +1,4 @@
-//! Stores the versions of every record, from which the state at any revision can be derived without a copy for each.
+//! A multi-version store of all records, which can be queried at any revision.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -26,9 +26,9 @@ pub struct ExpectedRecord {
 pub struct Version {
     /// The revision that created this version.
     pub revision: i64,
-    /// The record; `None` = it doesn't exist.
+    /// The record, or `None` if this revision removed it.
     pub shown: Option<Arc<ExpectedRecord>>,
-    /// The reason for its removal.
+    /// The removal reason, if the record was removed.
     pub reason: Option<RemoveReason>,
 }
 
@@ -50,7 +50,7 @@ struct Service {
 }
 
 impl ExpectedRecord {
-    /// Converts a record of the registry.
+    /// Builds the expected record for an instance in the registry.
     #[must_use]
     pub fn of(instance: &Arc<Instance>) -> Arc<Self> {
         let spec = &instance.spec;
@@ -95,22 +95,21 @@ impl Records {
         after.checked_sub(1).map(|at| &versions[at])
     }
 
-    /// Returns a record at a revision, if it exists there.
+    /// Returns the record as of `revision`, if it existed then.
     #[must_use]
     pub fn at(&self, key: &str, revision: i64) -> Option<&Arc<ExpectedRecord>> {
         self.version_at(key, revision)?.shown.as_ref()
     }
 
-    /// Returns the version that exactly this revision created.
+    /// Returns the version created by `revision`, or `None` if that revision didn't change the record.
     #[must_use]
     pub fn changed_at(&self, key: &str, revision: i64) -> Option<&Version> {
         self.version_at(key, revision)
             .filter(|version| version.revision == revision)
     }
 
-    /// Returns the keys that changed after one revision and up to another, each with the revision of its last change,
-    /// in the order of revision and key. This includes all records of the selector's services, whether or not the
-    /// selector matches them.
+    /// Returns the keys that changed in `(after, through]` as sorted pairs of (last revision, key). Only filters by the
+    /// selector's services, ignoring its other conditions.
     #[must_use]
     pub fn changed_between(&self, selector: &Selector, after: i64, through: i64) -> Vec<(i64, &Key)> {
         let mut changed = Vec::new();
@@ -157,7 +156,7 @@ pub fn service_of(key: &str) -> &str {
     key.rsplit_once('/').map_or(key, |(service, _)| service)
 }
 
-/// Returns whether a selector includes the key's service.
+/// Returns true if a selector includes the key's service.
 fn covers(selector: &Selector, key: &str) -> bool {
     let Some(service) = service_of(key).strip_prefix("default/") else {
         return false;
@@ -170,7 +169,7 @@ fn covers(selector: &Selector, key: &str) -> bool {
             .is_none_or(|prefix| service.starts_with(prefix))
 }
 
-/// Returns whether a selector matches a record.
+/// Returns true if a selector matches a record.
 #[must_use]
 pub fn matches(selector: &Selector, shown: &ExpectedRecord) -> bool {
     let spec = &shown.instance.spec;
@@ -179,7 +178,7 @@ pub fn matches(selector: &Selector, shown: &ExpectedRecord) -> bool {
         && selector.tag.as_ref().is_none_or(|tag| spec.tags.contains(&tag.into()))
 }
 
-/// Returns whether a client received this record. A digest of 0 isn't compared.
+/// Returns true if the record that a client received equals the expected record. A digest of 0 is ignored.
 #[must_use]
 pub fn same(seen: &Record, shown: &ExpectedRecord) -> bool {
     let record = &shown.record;

@@ -1,4 +1,4 @@
-//! Tracks the request ids that the cluster should still remember.
+//! A model of the cluster's request deduplication table.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -9,8 +9,8 @@ use roster::{model::RequestId, registry::Settings};
 
 use super::Position;
 
-/// The lease time for which a request id is remembered. It is longer than the 60 s that the API promises, because an
-/// attempt that arrives in time may wait before it is proposed.
+/// The retention of request ids, in lease time. It exceeds the 60 s that the API guarantees, because a retry that
+/// arrives in time may be queued before it is proposed.
 const REMEMBERED_FOR: Duration = Duration::from_secs(65);
 
 /// The first attempts of recent requests.
@@ -22,7 +22,7 @@ pub(super) struct Remembered {
 }
 
 impl Remembered {
-    /// Forgets the ids that are too old at this lease time, then the oldest ids beyond the maximum number.
+    /// Evicts expired ids, then evicts the oldest ids until the table is within its size limit.
     pub(super) fn forget(&mut self, clock_ns: u64) {
         let most = usize::try_from(Settings::default().max_remembered_requests).unwrap_or(usize::MAX);
         let for_ns = u64::try_from(REMEMBERED_FOR.as_nanos()).unwrap_or(u64::MAX);
@@ -34,7 +34,7 @@ impl Remembered {
         }
     }
 
-    /// Returns the first attempt of a request, or remembers this one as the first.
+    /// Returns the log position of the request's first attempt. If the id is new, inserts it and returns `None`.
     pub(super) fn first_attempt(&mut self, id: RequestId, clock_ns: u64, position: Position) -> Option<Position> {
         if let Some(first) = self.first.get(&id) {
             return Some(*first);

@@ -1,4 +1,5 @@
-//! A client that holds many instances with one shared lease, which it renews over a stream, like an agent for a host.
+//! A client that acts like a per-host agent: it registers many instances under one shared lease and renews the lease
+//! over a stream.
 
 use std::time::Duration;
 
@@ -13,9 +14,9 @@ use super::{
 };
 use crate::history::{Answer, Hold, Key, Request};
 
-/// The maximum number of attempts of a call that can safely be repeated.
+/// The maximum number of attempts for an idempotent call.
 const TRIES: u32 = 3;
-/// The time for which it keeps a lease, in TTLs.
+/// The lifetime of each lease, in multiples of its TTL.
 const KEEPS_TTLS: std::ops::Range<u32> = 1..6;
 
 /// A lease and the instances that the agent registered with it.
@@ -26,7 +27,7 @@ struct SharedLease {
     keys: Vec<Key>,
 }
 
-/// Runs until it is stopped, with one lease after another.
+/// Runs the client until it is stopped, using one lease at a time.
 pub(super) async fn run(mut session: Session) {
     while session.is_running() {
         if let Some(host) = register_instances(&mut session).await {

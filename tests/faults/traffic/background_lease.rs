@@ -1,5 +1,5 @@
-//! A lease that outlives every run. While it exists, the leader regularly proposes stamps, so the log advances even
-//! when no client writes, and a request for the state hash at a future index is answered soon.
+//! A lease that outlives the run. While any lease exists, the leader proposes periodic tick entries, so the log
+//! advances even without client writes. This keeps state hash requests for a future index from hanging.
 
 use tokio_util::sync::CancellationToken;
 
@@ -9,14 +9,14 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The number of this client in the history.
+/// This client's id in the history.
 const NUMBER: u32 = 1_000_001;
 /// The maximum TTL.
 const TTL_MS: u64 = 24 * 3_600 * 1_000;
 /// The maximum number of attempts.
 const TRIES: u32 = 20;
 
-/// Grants the lease. Returns whether that was acknowledged.
+/// Grants the background lease. Returns true if the grant was acknowledged.
 pub async fn grant_background_lease(target: Target, options: Options, recorder: Recorder) -> bool {
     let mut session = Session::new(NUMBER, target, options, recorder, CancellationToken::new());
     let lease = session.lease_id();

@@ -1,7 +1,7 @@
 //! Classifies failed calls.
 //!
-//! A write certainly had no effect only if the state machine rejected it, if its `outcome` is `not_applied`, or if
-//! there was no connection. Every other failed write may have been applied.
+//! A write is only known to have had no effect if the state machine rejected it, its `outcome` is `not_applied`, or the
+//! client couldn't connect. Any other failed write may have been applied.
 
 use std::error::Error as _;
 
@@ -17,7 +17,7 @@ pub(super) const DEADLINE: &str = "DEADLINE";
 /// The client stopped waiting for the response.
 pub(super) const GIVEN_UP: &str = "GIVEN_UP";
 
-/// The call went through the client library, which doesn't show when it sends what.
+/// The call went through the client library, whose individual attempts aren't visible.
 pub(super) const LIBRARY: &str = "LIBRARY";
 
 /// The rejections that depend on the state of the registry.
@@ -32,8 +32,8 @@ const REJECTIONS: [Reason; 8] = [
     Reason::InvalidField,
 ];
 
-/// Classifies a failed write. The revision of a `REVISION_MISMATCH` is the record's (0 if it doesn't exist), because
-/// the caller needs that one. The revision of every other rejection is the registry's.
+/// Classifies a failed write. A `REVISION_MISMATCH` carries the record's revision (0 if it doesn't exist), which the
+/// caller needs in order to retry. All other rejections carry the registry's revision.
 pub(super) fn classify_write(status: &Status) -> Answer {
     let reason = reason(status);
     let Some(detail) = ApiError::from_status(status) else {
@@ -52,13 +52,13 @@ pub(super) fn classify_write(status: &Status) -> Answer {
     }
 }
 
-/// Classifies a failed read. It certainly had no effect.
+/// Classifies a failed read. Reads have no side effects, so the result is never `Unknown`.
 pub(super) fn classify_read(status: &Status) -> Answer {
     let rejected = ApiError::from_status(status).and_then(|detail| rejected(&detail));
     rejected.unwrap_or_else(|| Answer::Failed { reason: reason(status) })
 }
 
-/// Classifies a call of the client library that failed after all its attempts.
+/// Classifies the error that the client library returned once it stopped retrying.
 pub(super) fn classify_library_call(error: &roster_client::Error, is_read: bool) -> Answer {
     if let Some(rejected) = error.detail().and_then(rejected) {
         return rejected;
@@ -91,7 +91,7 @@ pub(super) fn reason(status: &Status) -> String {
     }
 }
 
-/// Returns whether the call failed before there was a connection, so that nothing was sent.
+/// Returns true if the client failed to connect, in which case nothing was sent.
 fn is_unreachable(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {

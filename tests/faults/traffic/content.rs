@@ -13,9 +13,9 @@ use crate::history::{Key, MARK, Record, RequestField, Selector, digest};
 
 /// The prefixes of the service names.
 const PREFIXES: [&str; 2] = ["web", "db"];
-/// The tags from which each instance has some.
+/// The tag pool. Each instance gets a random subset.
 const TAGS: [&str; 3] = ["canary", "blue", "green"];
-/// The digest of an invalid record. No valid record has it.
+/// The sentinel digest for a record that fails to decode.
 const UNREADABLE: u64 = 1;
 /// The first lease id that callers may choose.
 const FIRST_LEASE: i64 = 1 << 62;
@@ -45,7 +45,7 @@ pub(super) fn contended_key(rng: &mut StdRng, options: &Options) -> Key {
     )
 }
 
-/// Returns a lease id of the kind that callers may choose.
+/// Returns a lease id in the range reserved for client-chosen ids.
 pub(super) fn lease_id(unique: u64) -> i64 {
     FIRST_LEASE + i64::try_from(unique).expect("no run creates that many ids")
 }
@@ -60,8 +60,7 @@ pub(super) struct InstanceFields {
 }
 
 impl InstanceFields {
-    /// Chooses random fields. Most instances are serving and each has some tags, so that updates move them into and out
-    /// of selectors.
+    /// Picks a random status, weight, zone and tags, so that updates move instances in and out of selectors.
     pub(super) fn random(rng: &mut StdRng) -> Self {
         let status = *[
             Status::Up,
@@ -116,7 +115,7 @@ impl InstanceFields {
     }
 }
 
-/// Returns the fields that a Register sets, as the digest needs them.
+/// Returns the fields that a Register sets, as input for the request digest.
 pub(super) fn parts_of_instance(instance: &v1::Instance) -> Vec<RequestField> {
     let mut parts = vec![
         ("key", instance.key.as_ref().map(key_from_wire).unwrap_or_default()),
@@ -133,7 +132,7 @@ pub(super) fn parts_of_instance(instance: &v1::Instance) -> Vec<RequestField> {
     parts
 }
 
-/// Returns the fields that an Update sets, as the digest needs them.
+/// Returns the fields that an Update sets, as input for the request digest.
 pub(super) fn parts_of_update(update: &v1::UpdateRequest) -> Vec<RequestField> {
     let mut parts = vec![
         ("key", update.key.as_ref().map(key_from_wire).unwrap_or_default()),
@@ -166,7 +165,7 @@ fn marked(mark: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(MARK.to_owned(), mark.to_owned())])
 }
 
-/// Converts a key of the history to protobuf.
+/// Converts a history key to protobuf.
 pub(super) fn key_to_wire(key: &str) -> v1::InstanceKey {
     let mut parts = key.splitn(3, '/').map(str::to_owned);
     let mut next = || parts.next().unwrap_or_default();
@@ -177,12 +176,12 @@ pub(super) fn key_to_wire(key: &str) -> v1::InstanceKey {
     }
 }
 
-/// Converts a key from protobuf to that of the history.
+/// Converts a protobuf key to a history key.
 pub(super) fn key_from_wire(key: &v1::InstanceKey) -> Key {
     format!("{}/{}/{}", key.namespace, key.service, key.id)
 }
 
-/// Converts an instance from protobuf to a record of the history.
+/// Converts a protobuf instance to a history record.
 pub(super) fn record(instance: v1::Instance) -> Record {
     Record {
         key: instance.key.as_ref().map(key_from_wire).unwrap_or_default(),
@@ -212,7 +211,7 @@ pub(super) fn random_selector(rng: &mut StdRng, options: &Options) -> Selector {
     selector
 }
 
-/// Converts a selector of the history to protobuf.
+/// Converts a history selector to protobuf.
 pub(super) fn selector_to_wire(selector: &Selector) -> v1::Selector {
     let scope = match &selector.prefix {
         Some(prefix) => Scope::ServicePrefix(prefix.clone()),

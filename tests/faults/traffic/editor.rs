@@ -1,4 +1,4 @@
-//! A client that reads records and updates them: with the revision that it read, without one, or with an old one.
+//! A client that does read-modify-write updates, with a current, outdated or absent expected revision.
 
 use rand::{Rng as _, seq::IndexedRandom as _};
 
@@ -8,7 +8,7 @@ use super::{
 };
 use crate::history::{Answer, Key, Record, Reply, Request, Selector};
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let mut known: Vec<Key> = Vec::new();
     while session.is_running() {
@@ -21,7 +21,7 @@ pub(super) async fn run(mut session: Session) {
             _ => shared,
         };
         if session.rng.random_bool(0.1) {
-            // This client hasn't read the record, which may not exist.
+            // A blind update: the record may not even exist.
             let mut update = session.update(&key, 0, None);
             session.call_until_settled(&mut update, 1).await;
         } else {
@@ -31,7 +31,7 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Returns the keys of one service.
+/// Lists the keys of a random service.
 async fn keys(session: &mut Session) -> Vec<Key> {
     let services = vec![content::random_service(&mut session.rng, &session.options)];
     let mut list = session.call(Request::List {
@@ -69,13 +69,13 @@ async fn edit(session: &mut Session, key: Key) {
     }
     let changed = write(session, &record).await;
     if changed && session.rng.random_bool(0.3) {
-        // Expect the revision from before this client's own update.
+        // Reuse the now outdated revision, to provoke a mismatch.
         let mut late = session.update(&key, record.incarnation, Some(record.mod_revision));
         session.call_until_settled(&mut late, 1).await;
     }
 }
 
-/// Updates the record. Returns whether that succeeded.
+/// Updates the record. Returns true on success.
 async fn write(session: &mut Session, record: &Record) -> bool {
     let (incarnation, expected) = match session.rng.random_range(0..10) {
         0..5 => (record.incarnation, Some(record.mod_revision)),

@@ -1,4 +1,4 @@
-//! The final reads of a run: after healing, every node must answer a list of all instances.
+//! The final reads of a run: once all faults are healed, every node must be able to list all instances.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The number of this client in the history.
+/// This client's id in the history.
 const NUMBER: u32 = 1_000_000;
-/// The time within which a healed node must answer.
+/// The time each node is given to serve the list, including retries.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Requests a linearizable list of all instances from every node, and records it. Returns the names of the nodes that
-/// didn't answer within a minute. After healing, there should be none.
+/// Requests and records a linearizable list of all instances from every node. Returns the names of the nodes that
+/// didn't succeed within [`TIMEOUT`].
 pub async fn final_reads(target: Target, options: Options, recorder: Recorder) -> Vec<String> {
     let mut session = Session::new(NUMBER, target.clone(), options, recorder, CancellationToken::new());
     let mut silent = Vec::new();

@@ -1,9 +1,9 @@
 //! An application that uses the client library: it registers an instance, watches, and looks up others.
 //!
-//! The library retries by itself, so a test can't see when it sends what. A Register is therefore recorded as one
-//! attempt without a response, from the earliest time at which the library may have sent it until the library no longer
-//! does, and as one more attempt for each response that the library shows. A read, and the final Deregister, are
-//! recorded as one call. The periods in which the library reports the lease as held are recorded, too: [`Held`].
+//! The library retries internally, so the test can't see individual attempts. Each Register is therefore recorded as
+//! one attempt with an unknown outcome, spanning the whole time the library might send it, plus one completed attempt
+//! for each response that the library exposes. Reads and the final Deregister are recorded as one call each. The
+//! periods in which the library reports the lease as held are recorded as [`HeldPeriod`]s.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,14 +22,14 @@ use super::{
 };
 use crate::history::{Answer, Event, HeldPeriod, Hold, MARK, Reply, Request, RunNanos, Selector, Start};
 
-/// The interval at which the application asks for the state of its registration.
+/// The interval for polling the registration's state.
 const ASKS_EVERY: Duration = Duration::from_millis(10);
-/// The duration of a registration, in TTLs.
+/// The lifetime of a registration, in multiples of its TTL.
 const LIFE_TTLS: std::ops::Range<u32> = 1..6;
 /// The duration of a watch.
 const WATCHES_FOR: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(30);
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let authorities = session.target.nodes.iter().filter_map(|(_, uri)| uri.authority());
     let endpoints: Vec<String> = authorities.map(ToString::to_string).collect();
@@ -82,7 +82,7 @@ struct LibraryRegistration {
     registration: Registration,
     /// A Register for each version of the instance. The library may send any of them until the registration ends.
     registers: Vec<(LogicalCall, OpenCall)>,
-    /// The last response that the library showed.
+    /// The most recent response exposed by the library.
     last_response: Option<Arc<v1::RegisterResponse>>,
     held_period: Option<HeldPeriod>,
 }
@@ -115,7 +115,7 @@ impl LibraryRegistration {
         self.registers.push((call, open));
     }
 
-    /// Asks for the state of the registration. Returns whether it has ended.
+    /// Polls the registration's state. Returns true if the registration has ended.
     fn poll_state(&mut self, session: &Session) -> bool {
         let asked = session.recorder.now();
         let state = self.registration.state();
@@ -139,7 +139,7 @@ impl LibraryRegistration {
         matches!(state, RegistrationState::Ended(_))
     }
 
-    /// Records a response to a Register that the library shows.
+    /// Records a Register response exposed by the library.
     fn record_response(&mut self, session: &Session, response: &v1::RegisterResponse) {
         let instance = response.instance.clone().unwrap_or_default();
         let mark = instance.metadata.get(MARK).cloned().unwrap_or_default();
@@ -148,7 +148,7 @@ impl LibraryRegistration {
             .registers
             .iter_mut()
             .find(|(call, _)| mark_of(&call.request) == mark);
-        // An unknown mark comes from another client's update, so it isn't clear which Register this response answers.
+        // An unknown mark comes from another client's update, so the response can't be matched to a Register.
         let Some((call, open)) = wanted else { return };
         session.begin_at(call, None, open.sent()).end(Answer::Done {
             revision: header.revision,
@@ -157,8 +157,7 @@ impl LibraryRegistration {
         });
     }
 
-    /// Starts or extends the period in which the library reports the lease as held. The state was requested after
-    /// `asked`.
+    /// Starts or extends the current [`HeldPeriod`]. `polled_at` must be taken before the state is read.
     fn extend_held_period(&mut self, session: &Session, asked: RunNanos, response: &v1::RegisterResponse) {
         let claim = self.held_period.get_or_insert_with(|| HeldPeriod {
             client: session.number,
@@ -172,7 +171,7 @@ impl LibraryRegistration {
         claim.until = asked.max(claim.from);
     }
 
-    /// Records that period, because the library no longer reports the lease as held.
+    /// Ends and records the current [`HeldPeriod`], if any.
     fn end_held_period(&mut self, session: &Session) {
         if let Some(claim) = self.held_period.take() {
             session.recorder.record(Event::Held(claim));
@@ -226,7 +225,7 @@ fn mark_of(request: &Request) -> &str {
     }
 }
 
-/// Watches through the library, which resumes at other nodes by itself.
+/// Watches through the library, which fails over to other nodes automatically.
 async fn watch(mut session: Session, client: Client) {
     while session.is_running() {
         let selector = random_selector(&mut session.rng, &session.options);
@@ -247,7 +246,7 @@ async fn follow(session: &Session, client: &Client, selector: Selector, until: I
     let mut watcher = Watcher::new(client.clone(), request).without_view();
     let mut open = OpenWatch::begin(recorder, watcher_id, None, selector.clone(), Start::Snapshot);
     let mut gathered = StepAssembler::default();
-    // The last position that the application received, whatever the library's own position is.
+    // The last revision delivered to the application, tracked independently of the library's resume position.
     let mut given: Option<i64> = None;
     loop {
         let event = tokio::select! {

@@ -14,8 +14,8 @@ use crate::history::{RunNanos, Sample};
 
 /// The timeout for opening a connection.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
-/// The interval of HTTP/2 pings, which continue while a connection is idle. A cut is noticed after at most this
-/// interval and [`PING_TIMEOUT`].
+/// The interval between HTTP/2 pings, which are also sent on idle connections. A dead connection is detected within
+/// this interval plus [`PING_TIMEOUT`].
 const PING_INTERVAL: Duration = Duration::from_millis(1_000);
 /// The timeout for the response to a ping.
 const PING_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -23,7 +23,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The cluster that clients use.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The name of each node and the address for its clients (`http://HOST:PORT`).
+    /// Each node's name and client address (`http://HOST:PORT`).
     pub nodes: Vec<(String, Uri)>,
     /// Opens the connections.
     pub connector: Connector,
@@ -39,7 +39,7 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Creates a link to each node, which connects when it is used. Call this within the runtime that uses the links.
+    /// Creates a lazily connected link to each node. Must be called on the runtime that will use the links.
     pub(super) fn all(target: &Target) -> Vec<Self> {
         let link = |(name, uri): &(String, Uri)| Self {
             name: name.clone(),
@@ -50,7 +50,7 @@ impl Link {
         target.nodes.iter().map(link).collect()
     }
 
-    /// Replaces the channel by a new one. Calls in progress keep the old connection.
+    /// Replaces the channel with a new one. In-flight calls keep using the old connection.
     pub(super) fn reconnect(&mut self) {
         self.channel = open(&self.uri, &self.connector);
     }
@@ -69,7 +69,7 @@ fn open(uri: &Uri, connector: &Connector) -> Channel {
 /// Requests a node's status. This is for harnesses, so the call isn't recorded.
 ///
 /// # Errors
-/// The node doesn't answer within `timeout`.
+/// The call fails or times out.
 pub async fn node_status(target: &Target, node: usize, timeout: Duration) -> Result<v1::GetNodeStatusResponse, Status> {
     let (_, uri) = &target.nodes[node];
     let mut cluster = ClusterClient::new(open(uri, &target.connector));
@@ -81,7 +81,7 @@ pub async fn node_status(target: &Target, node: usize, timeout: Duration) -> Res
     }
 }
 
-/// Converts a node's status to a sample of the history. `sent` and `ended` are the times of the call.
+/// Converts a node's status to a [`Sample`]. `sent` and `ended` are the start and end times of the call.
 #[must_use]
 pub fn node_sample(
     node: &str,

@@ -1,4 +1,4 @@
-//! A client with many watches on one stream. It sometimes cancels one and resumes it as another.
+//! A client that multiplexes many watches on one stream. It occasionally cancels a watch and resumes it under a new id.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,22 +18,22 @@ use crate::history::{Start, Step, StepKind};
 
 /// The number of watches per stream.
 const WATCHES: std::ops::Range<i64> = 2..7;
-/// The maximum number of requests that wait for the transport.
+/// The capacity of the outgoing request queue.
 const REQUESTS_MAX: usize = 32;
-/// The timeout for opening the stream, and for its next message.
+/// The timeout for opening the stream and for receiving each message.
 const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// The pause before the next stream.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(300);
 
-/// A watch of the stream.
+/// An active watch on the stream.
 struct RunningWatch {
     wanted: WatchSpec,
     open: OpenWatch,
     gathered: StepAssembler,
 }
 
-/// Runs until it is stopped. Each stream resumes the watches of the previous one.
+/// Runs the client until it is stopped. Each stream resumes the watches of the previous one.
 pub(super) async fn run(mut session: Session) {
     let mut left: Vec<WatchSpec> = Vec::new();
     while session.is_running() {
@@ -63,7 +63,7 @@ async fn one_stream(session: &mut Session, watches: Vec<WatchSpec>) -> Vec<Watch
     left
 }
 
-/// Records the end of a watch, and returns it with its last position as the start.
+/// Records the end of a watch, and returns a spec that resumes where the watch left off.
 fn finish(one: RunningWatch, end: Option<&str>) -> WatchSpec {
     let RunningWatch { mut wanted, open, .. } = one;
     if let Some(position) = open.position() {
@@ -179,15 +179,15 @@ fn take(session: &Session, message: v1::WatchResponse, running: &mut BTreeMap<i6
     }
 }
 
-/// Applies a progress message for all watches. Its position is the lowest of all, so some watches may already be
-/// further.
+/// Applies a stream-wide progress message to one watch. The message carries the lowest position of all watches, so it
+/// is ignored if this watch is already ahead.
 fn progress(one: &mut RunningWatch, step: &Step) {
     if step.kind == StepKind::Progress && one.open.position().is_none_or(|position| position <= step.revision) {
         one.open.step(step.clone());
     }
 }
 
-/// Sometimes cancels a watch and may resume it as another, or opens a new one.
+/// Occasionally opens a new watch, or cancels an existing watch and possibly resumes it under a new id.
 fn replace_some_watches(
     session: &mut Session,
     requests: &mpsc::Sender<v1::WatchManyRequest>,
@@ -202,7 +202,7 @@ fn replace_some_watches(
         let cancel = v1::WatchManyRequest {
             request: Some(NodeResult::Cancel(v1::CancelWatch { watch_id })),
         };
-        // If the queue is full, the watch continues.
+        // If the queue is full, skip the cancellation.
         if requests.try_send(cancel).is_ok() && session.rng.random_bool(0.5) {
             let mut wanted = WatchSpec::random(session);
             if let Some(one) = running.get(&watch_id)

@@ -1,18 +1,18 @@
-//! Recording clients, which use a cluster while faults are injected.
+//! Test clients that generate traffic during fault injection and record everything they observe.
 //!
-//! Each client is one future. Its choices are derived from a seed, the caller provides its connections, and it has
-//! neither threads nor a clock of its own. It therefore runs against real processes as well as in a simulation. Clients
-//! use the generated gRPC stubs of `roster::wire` directly, so that every attempt is recorded. Only
-//! [`Kind::LibraryUser`] uses `roster_client`, which retries by itself, and records what an application can see.
+//! Each client is a single future with a seeded RNG, an injected connector, and no threads or clock of its own, so the
+//! same code runs against real processes and in the simulation. Clients call the generated gRPC stubs in `roster::wire`
+//! directly, so that every attempt is recorded. The exception is [`Kind::LibraryUser`], which goes through
+//! `roster_client` and records only what an application would see.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `link` | the nodes of a cluster and the channels to them |
-//! | `session` | the state of one client, and its calls with their recording |
-//! | `send`, `reads` | conversion between the history's requests and responses and protobuf |
-//! | `verdict` | classification of failed calls: rejected, failed, or unknown |
+//! | `session` | per-client state; sending, retrying and recording calls |
+//! | `send`, `reads` | conversion of requests and responses to and from protobuf |
+//! | `classify` | classification of failed calls: rejected, failed, or unknown |
 //! | `content` | the instances that clients register, and the selectors that they use |
-//! | `renewals` | KeepAlive streams, of which each message is recorded as a call |
+//! | `renewals` | KeepAlive streams, with each message recorded as a call |
 //! | `steps` | assembly of a watch's messages into steps |
 //! | others | one module for each kind of client |
 
@@ -55,23 +55,23 @@ pub use link::{Target, node_sample, node_status};
 /// The behaviour of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// Registers instances with their own leases. Renews them with Renew or by repeating the Register, starts new
-    /// incarnations, takes over instances of others, and deregisters instances or lets them expire.
+    /// Registers instances with dedicated leases, and renews them with Renew or by resending the Register. Also starts
+    /// new incarnations, takes over other clients' instances, and deregisters instances or lets them expire.
     Registrar,
-    /// Holds many instances with a shared lease, which it renews over a KeepAlive stream and finally revokes or lets
-    /// expire.
+    /// Registers many instances under a shared lease and renews it over a KeepAlive stream. Eventually revokes the
+    /// lease or lets it expire.
     Agent,
     /// Reads records and updates them, with and without an expected revision.
     Editor,
-    /// Reads records, lists with several pages and overviews, linearizable and stale, from all nodes.
+    /// Sends linearizable and stale reads to all nodes: gets, paginated lists and overviews.
     Reader,
-    /// Has one watch at a time, which it resumes at any node. Some of these clients read slowly.
+    /// Runs one watch at a time and resumes it on random nodes. Some of these clients read slowly.
     Watcher,
-    /// Has many watches on one stream.
+    /// Multiplexes many watches on one stream.
     ManyWatcher,
     /// Registers, watches and reads through the client library.
     LibraryUser,
-    /// Sends writes of earlier incarnations.
+    /// Sends writes with outdated incarnations.
     Zombie,
     /// Renews many leases on one pipelined stream, and abandons some of them.
     Renewer,
@@ -91,8 +91,8 @@ impl Kind {
         Self::Renewer,
     ];
 
-    /// Returns the kinds of this many clients, mixed so that every checker has something to check. The first nine are
-    /// all different.
+    /// Assigns a kind to each of `clients` clients, in a mix that exercises every checker. The first nine clients cover
+    /// all kinds.
     #[must_use]
     pub fn mixture(clients: usize) -> Vec<Self> {
         let again = [
@@ -111,28 +111,28 @@ impl Kind {
     }
 }
 
-/// The parameters of clients.
+/// Workload parameters.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seed of the run. Each client derives its own random choices from it and its number.
+    /// The seed of the run. Each client seeds its RNG from this value and its client id.
     pub seed: u64,
-    /// The pause between two calls.
+    /// The think time between calls.
     pub think: Range<Duration>,
     /// The TTL of a lease.
     pub ttl: Range<Duration>,
     /// The number of services.
     pub services: u32,
-    /// The number of instances per service that many clients register.
+    /// The number of instance ids per service that clients contend for.
     pub shared_ids: u32,
-    /// The number of instances of a shared lease.
+    /// The number of instances per shared lease.
     pub lease_instances: Range<u32>,
     /// The number of leases that a `Renewer` keeps alive.
     pub renewer_leases: u32,
-    /// The deadline of most calls. Some calls have a longer one, so that a node's own limit of 5 s takes effect.
+    /// The timeout for most calls. A few calls use a longer timeout, to exercise the server's own 5 s limit.
     pub deadline: Range<Duration>,
-    /// The time for which a slow watcher stops reading.
+    /// The length of a slow watcher's pauses.
     pub slow_watcher_pause: Range<Duration>,
-    /// The clock of the client library. In a simulation, it must be the runtime's.
+    /// The client library's clock. Simulations must use the runtime's clock.
     pub library_clock: Clock,
 }
 
@@ -154,10 +154,10 @@ impl Default for Options {
     }
 }
 
-/// Runs one client until it is stopped. A call in progress is completed first, and its deadline limits how long that
-/// takes. The future never fails: it records everything, and the checkers judge it.
+/// Runs one client until it is stopped. An in-flight call is allowed to complete or time out first. This never fails:
+/// errors are recorded in the history for the checkers to evaluate.
 ///
-/// `number` identifies the client in the history and must be unique in the run.
+/// `client_id` must be unique within the run.
 pub async fn run_client(
     kind: Kind,
     number: u32,

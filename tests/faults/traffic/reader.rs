@@ -1,4 +1,4 @@
-//! A client that only reads: records, lists and overviews, linearizable and stale, from all nodes.
+//! A read-only client that sends linearizable and stale gets, lists and overviews to all nodes.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use rand::{Rng as _, seq::IndexedRandom as _};
 use super::{content, session::Session};
 use crate::history::{Answer, Overview, Reply, Request, Row};
 
-/// The proportion of overviews among the reads.
+/// The fraction of reads that are overviews.
 const OVERVIEWS: f64 = 0.2;
-/// The number of lease ids that it remembers. Some of these leases have ended when it reads them.
+/// The number of recently seen lease ids to keep for lookups. Some of the leases will have ended by then.
 const LEASES_KNOWN: usize = 200;
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let mut leases = Vec::new();
     while session.is_running() {
@@ -39,7 +39,7 @@ impl Freshness {
             u64::try_from(age.as_nanos()).unwrap_or(u64::MAX)
         });
         let min_revision = match session.rng.random_range(0..20) {
-            // Require what this client has already seen at any node.
+            // Monotonic read: require the highest revision that this client has seen on any node.
             0..6 => session.last_revision,
             // Require a later revision, which may or may not appear in time.
             6 => session.last_revision + session.rng.random_range(1..20),
@@ -53,7 +53,7 @@ impl Freshness {
     }
 }
 
-/// Makes one read. `leases` contains the lease ids that were last received.
+/// Performs one random read. `leases` holds the most recently seen lease ids.
 async fn read(session: &mut Session, leases: &mut Vec<i64>) {
     let Freshness {
         stale,
@@ -83,7 +83,7 @@ async fn read(session: &mut Session, leases: &mut Vec<i64>) {
         }
     };
     let mut call = session.call(request);
-    // Use small pages, so that a list needs several while other clients write.
+    // Use small pages, so that pagination races with other clients' writes.
     call.page_size = session.rng.random_range(0..3) * session.rng.random_range(1..8);
     if let Answer::Done {
         reply: Reply::Read { rows, .. },

@@ -15,9 +15,10 @@ use super::{
 };
 use crate::history::{Overview, Record, Reply, Request, Row};
 
-/// The maximum number of pages of a list.
+/// The maximum number of pages to fetch for a list.
 const LIST_PAGES_MAX: usize = 10_000;
-/// The maximum number of pages of an overview. The first ones are enough if there are a hundred thousand leases.
+/// The maximum number of pages to fetch for an overview. A run can have 100,000 leases, and checking a prefix is
+/// enough.
 const OVERVIEW_PAGES_MAX: usize = 20;
 
 /// A page of a response.
@@ -27,7 +28,7 @@ struct Page {
     head: Option<Row>,
     records: Vec<Record>,
     rows: Vec<Row>,
-    /// The token for the next page; "" = this is the last one.
+    /// The token for the next page. Empty on the last page.
     next: String,
 }
 
@@ -127,7 +128,7 @@ pub(super) async fn read(
     }
 }
 
-/// Combines all pages. If they differ in their revision, the result has an invalid one.
+/// Fetches and merges up to `pages_max` pages. If they disagree on the revision, the result has [`INVALID_REVISION`].
 async fn read_all_pages<F>(mut page: impl FnMut(String) -> F, pages_max: usize) -> Result<ApiResponse, Status>
 where
     F: Future<Output = Result<Page, Status>>,
@@ -250,7 +251,7 @@ fn namespace(summary: &v1::NamespaceSummary) -> Row {
     }
 }
 
-/// Converts a count. A negative one, which is invalid, becomes larger than any valid count.
+/// Converts a count, mapping negative values to `u32::MAX` so that the checkers reject them.
 fn count(told: i32) -> u32 {
     u32::try_from(told).unwrap_or(u32::MAX)
 }

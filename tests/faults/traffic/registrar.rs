@@ -9,30 +9,30 @@ use super::content;
 use super::session::{LogicalCall, Session, is_rejected, record_of};
 use crate::history::{Answer, Hold, Key, RenewOutcome, Reply, Request};
 
-/// The maximum number of instances at the same time.
+/// The maximum number of instances that the client owns at once.
 const LIVES_MAX: usize = 5;
-/// The maximum number of attempts of a call that can safely be repeated.
+/// The maximum number of attempts for an idempotent call.
 const TRIES: u32 = 3;
 
-/// The maximum difference between the expiry of an abandoned instance and the return of its owner.
+/// The client revisits an abandoned instance up to this long before or after its expiry.
 const AROUND_THE_END: Duration = Duration::from_millis(300);
 
 /// One incarnation of an instance, from its first Register to its end.
 struct OwnInstance {
     key: Key,
     incarnation: i64,
-    /// The last Register. Repeating it renews the lease.
+    /// The most recent Register. Resending it renews the lease.
     register: LogicalCall,
     ttl: Duration,
     /// The lease id in the last response; 0 = permanent or unknown.
     lease: i64,
-    /// The time of the next renewal. For an abandoned instance, the time at which its owner may return.
+    /// The time of the next renewal or, for an abandoned instance, the time to revisit it.
     due: Instant,
-    /// Whether the owner no longer renews it.
+    /// True if the client has stopped renewing the instance.
     abandoned: bool,
 }
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let mut lives: Vec<OwnInstance> = Vec::new();
     while session.is_running() {
@@ -50,8 +50,7 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Handles an abandoned instance at about its expiry. Sometimes the owner returns and renews it or repeats the
-/// Register.
+/// Revisits an abandoned instance, and sometimes races its expiry with a renewal or a resent Register.
 async fn return_to_abandoned(session: &mut Session, mut life: OwnInstance) {
     match session.rng.random_range(0..4) {
         0 => {
@@ -87,7 +86,7 @@ async fn act(session: &mut Session, lives: &mut Vec<OwnInstance>) {
     }
 }
 
-/// Starts a new incarnation of an instance, which may be its own or one that other clients register, too.
+/// Registers a new incarnation, under either a private key or a key that other clients contend for.
 async fn begin(session: &mut Session) -> Option<OwnInstance> {
     let key = if session.rng.random_bool(0.6) {
         content::contended_key(&mut session.rng, &session.options)
@@ -116,13 +115,13 @@ async fn begin(session: &mut Session) -> Option<OwnInstance> {
         due: Instant::now(),
         abandoned: false,
     };
-    // Without a request id, a second attempt would fail because of the revision that the first one created.
+    // Without a request id, a conditional write can't be retried: it would conflict with its own first attempt.
     let tries = if expected.is_some() { 1 } else { TRIES };
     let goes_on = send_register(session, &mut life, tries).await;
     (goes_on && expected.is_none() || life.lease != 0).then_some(life)
 }
 
-/// Sends the Register, for the first time or again. Returns whether this incarnation continues.
+/// Sends or resends the instance's Register. Returns false if it was rejected.
 async fn send_register(session: &mut Session, life: &mut OwnInstance, tries: u32) -> bool {
     let began = Instant::now();
     if life.register.is_begun() {
@@ -136,7 +135,7 @@ async fn send_register(session: &mut Session, life: &mut OwnInstance, tries: u32
             if let Request::Register { expected, .. } = &mut life.register.request
                 && expected.is_some()
             {
-                // A renewal expects no revision, so it is a different request.
+                // Later Registers only renew the lease, so they need a new request without the expected revision.
                 let (key, incarnation, ttl_ms) = (life.key.clone(), life.incarnation, millis(life.ttl));
                 let looks = life.register.fields.clone();
                 life.register = session.register(&key, incarnation, Hold::Own { ttl_ms }, None);
@@ -144,7 +143,7 @@ async fn send_register(session: &mut Session, life: &mut OwnInstance, tries: u32
             }
             true
         }
-        // The instance has a later incarnation.
+        // Either a newer incarnation has taken over, or the expected revision didn't match.
         Answer::Rejected { .. } => false,
         Answer::Failed { .. } | Answer::Unknown { .. } => {
             life.due = Instant::now();
@@ -153,7 +152,7 @@ async fn send_register(session: &mut Session, life: &mut OwnInstance, tries: u32
     }
 }
 
-/// Renews all instances that are due: by lease id, or by repeating the Register.
+/// Renews all instances that are due, either with Renew or by resending their Registers.
 async fn renew(session: &mut Session, lives: &mut Vec<OwnInstance>) {
     let now = Instant::now();
     let due: Vec<usize> = (0..lives.len())
@@ -182,7 +181,7 @@ async fn renew(session: &mut Session, lives: &mut Vec<OwnInstance>) {
         match answer.as_ref().and_then(|answer| outcome(answer, life.lease)) {
             Some(RenewOutcome::Renewed) => life.due = now + life.ttl / 3,
             Some(RenewOutcome::NotFound) => life.lease = 0,
-            // The instance is permanent or its lease unknown. Repeating the Register shows which.
+            // An unconfirmed lease stays due and is retried. Instances without a known lease wait for another TTL.
             Some(RenewOutcome::Unconfirmed) | None if life.lease != 0 => {}
             Some(RenewOutcome::Unconfirmed) | None => life.due = now + life.ttl,
         }
@@ -205,7 +204,7 @@ fn outcome(answer: &Answer, lease: i64) -> Option<RenewOutcome> {
     Some(result.outcome)
 }
 
-/// Registers the same incarnation with other fields.
+/// Re-registers the same incarnation with different fields.
 async fn change(session: &mut Session, life: &mut OwnInstance) {
     if life.abandoned {
         return;
@@ -223,7 +222,7 @@ async fn change(session: &mut Session, life: &mut OwnInstance) {
     }
 }
 
-/// Deregisters an instance. Sometimes sends a Register afterwards that must be rejected.
+/// Deregisters an instance. Sometimes follows up with a Register, which must be fenced.
 async fn end(session: &mut Session, life: OwnInstance) {
     let mut deregister = session.call(Request::Deregister {
         key: life.key.clone(),
@@ -233,7 +232,7 @@ async fn end(session: &mut Session, life: OwnInstance) {
     let answer = session.call_until_settled(&mut deregister, TRIES).await;
     let over = matches!(answer, Answer::Done { .. }) || is_rejected(&answer, "FENCED");
     if over && session.rng.random_bool(0.3) {
-        // The fence must still exist after the record was removed.
+        // The fence must outlive the record.
         let ttl_ms = millis(life.ttl);
         let mut again = session.register(&life.key, life.incarnation, Hold::Own { ttl_ms }, None);
         session.call_until_settled(&mut again, TRIES).await;

@@ -20,16 +20,16 @@ use super::{
 };
 use crate::history::{Answer, RenewOutcome, Reply, Request};
 
-/// The maximum number of messages of a stream without a response.
+/// The maximum number of in-flight messages per stream.
 const IN_FLIGHT_MAX: usize = 48;
-/// The time after which a stream without any response is abandoned. A node answers each message within 5 s.
+/// A stream is abandoned after waiting this long for any response. Nodes respond to each message within 5 s.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
-/// The interval at which this time is checked.
+/// The interval for checking [`RESPONSE_TIMEOUT`].
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of leases in a message.
 const CHUNK_MAX: usize = 40;
 
-/// The ids of the leases to renew. The stream and the client that adds and abandons leases share them.
+/// The ids of the leases to keep alive, shared between a client and its renewal stream.
 #[derive(Clone, Default)]
 pub(super) struct KeptLeases(Arc<Mutex<BTreeSet<i64>>>);
 
@@ -38,7 +38,7 @@ impl KeptLeases {
         self.set().insert(lease);
     }
 
-    /// Stops renewing a lease. Returns whether it was being renewed.
+    /// Stops renewing a lease. Returns true if it was being renewed.
     pub(super) fn abandon(&self, lease: i64) -> bool {
         self.set().remove(&lease)
     }
@@ -60,11 +60,11 @@ impl KeptLeases {
 enum End {
     /// The client or its renewals were stopped.
     Stopped,
-    /// The client chose another node, although this one works.
+    /// The client decided to switch nodes, although the stream was healthy.
     Left,
-    /// The node rejected the stream before it read any message. This is the result of the first messages.
+    /// The stream couldn't be opened. Holds the result to record for the messages that were already queued.
     Refused(Answer),
-    /// The stream failed, for this reason.
+    /// The stream failed with the given reason.
     Broken(String),
 }
 
@@ -73,7 +73,7 @@ struct Stream {
     answers: Streaming<v1::RenewResponse>,
 }
 
-/// Renews all leases in `kept` every `period`, until it is stopped.
+/// Renews all of `active_leases` every `period`, until cancelled.
 pub(super) async fn renew(mut session: Session, kept: KeptLeases, period: Duration, until: CancellationToken) {
     while !until.is_cancelled() && session.is_running() {
         let mut under_way: BTreeMap<i64, OpenCall> = BTreeMap::new();
@@ -99,7 +99,7 @@ pub(super) async fn renew(mut session: Session, kept: KeptLeases, period: Durati
     }
 }
 
-/// Runs a stream to one node until it fails or the client randomly chooses another one.
+/// Runs a stream to one node until it fails or the client randomly switches nodes.
 async fn one_stream(
     session: &mut Session,
     kept: &KeptLeases,
@@ -109,7 +109,7 @@ async fn one_stream(
 ) -> End {
     let (requests, outgoing) = mpsc::channel(IN_FLIGHT_MAX);
     let mut seq = 0;
-    // Send the first messages with the call, because a node needn't respond before it receives one.
+    // Queue the first messages before opening the stream, because a node might not respond until it receives a message.
     send_all(session, kept, &requests, under_way, &mut seq);
     let mut due = Instant::now() + period;
     let answers = tokio::select! {
@@ -168,7 +168,8 @@ async fn open(
     }
 }
 
-/// Sends all lease ids, with several in a message. Those that exceed the limit are sent in the next round.
+/// Sends renewals for all leases in randomly sized batches. Stops at the in-flight limit, leaving the remaining leases
+/// for the next round.
 fn send_all(
     session: &mut Session,
     kept: &KeptLeases,

@@ -1,5 +1,5 @@
-//! A client that renews many leases on one pipelined stream. Some leases hold an instance. The client abandons several
-//! leases at once, so that they expire together, and renews some of them again at about their expiry.
+//! A client that renews many leases on one pipelined stream. Some of the leases have an instance attached. The client
+//! abandons leases in groups so that they expire together, and races some of the expiries with a late renewal.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,10 +17,10 @@ use super::{
 };
 use crate::history::{Answer, Hold, Request};
 
-/// The maximum number of attempts of a call that can safely be repeated.
+/// The maximum number of attempts for an idempotent call.
 const TRIES: u32 = 2;
 
-/// The maximum difference between the expiry of an abandoned lease and its late renewal.
+/// A late renewal is scheduled up to this long before or after the abandoned lease expires.
 const AROUND_THE_END: Duration = Duration::from_millis(300);
 
 /// The TTL of each lease that may still exist, and the times at which abandoned leases are renewed again.
@@ -30,7 +30,7 @@ struct Leases {
     renew_again_at: BTreeMap<i64, Instant>,
 }
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let kept = KeptLeases::default();
     let mut leases = Leases::default();
@@ -77,7 +77,7 @@ fn first_due(remembered: &BTreeMap<i64, Instant>, now: Instant) -> Option<i64> {
     due.next().map(|(&lease, _)| lease)
 }
 
-/// Abandons several leases at once. Half of them are renewed again at about their expiry.
+/// Abandons several leases at once, and schedules about half of them for a renewal that races with their expiry.
 fn abandon_some(session: &mut Session, kept: &KeptLeases, leases: &mut Leases, mut all: Vec<i64>) {
     all.shuffle(&mut session.rng);
     all.truncate(session.rng.random_range(1..=all.len()));

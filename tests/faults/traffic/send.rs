@@ -1,4 +1,4 @@
-//! Sends one attempt of a call: converts the recorded request to protobuf, and the response to a recorded one.
+//! Sends a single attempt of a call, converting the request to protobuf and the response back to the history's types.
 
 use std::{future::Future, time::Duration};
 
@@ -19,10 +19,10 @@ use super::{
 };
 use crate::history::{Answer, Hold, RenewOutcome, Renewed, Reply, Request};
 
-/// The additional time for which the client waits after the deadline that it sends with a request.
+/// The client keeps waiting for a response this long past the request's deadline.
 const GRACE: Duration = Duration::from_millis(100);
-/// The revision of an invalid response: one without a header, or with pages of several revisions. No state has this
-/// revision, so every checker rejects it.
+/// The sentinel revision for a malformed response, e.g. a missing header or pages from different revisions. No state
+/// has this revision, so the checkers reject the response.
 pub(super) const INVALID_REVISION: i64 = -1;
 
 /// The result of an attempt.
@@ -200,7 +200,7 @@ fn batch_to_wire(call: &LogicalCall) -> v1::BatchRegisterRequest {
         hold: match *hold {
             Hold::Lease(id) => Some(BatchHold::LeaseId(id)),
             Hold::Permanent => Some(BatchHold::Permanent(true)),
-            // A batch can't use own leases, so the server rejects this.
+            // Batches can't use dedicated leases, so the server rejects this.
             Hold::Own { .. } => None,
         },
         request_id: call.request_id.clone().unwrap_or_default(),
@@ -226,7 +226,7 @@ fn of_record(header: Option<v1::Header>, instance: Option<v1::Instance>) -> ApiR
     api_response(header, Reply::Record(record(instance.unwrap_or_default())))
 }
 
-/// Creates a response. Without a header, its revision is invalid.
+/// Creates a response, using [`INVALID_REVISION`] if the header is missing.
 pub(super) fn api_response(header: Option<v1::Header>, reply: Reply) -> ApiResponse {
     let header = header.unwrap_or_else(|| v1::Header {
         revision: INVALID_REVISION,
@@ -235,14 +235,14 @@ pub(super) fn api_response(header: Option<v1::Header>, reply: Reply) -> ApiRespo
     ApiResponse { header, reply }
 }
 
-/// Creates a request that tells the node its timeout.
+/// Wraps a message in a request with a gRPC timeout.
 pub(super) fn with_timeout<Q>(message: Q, limit: Duration) -> tonic::Request<Q> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(limit);
     request
 }
 
-/// Waits for a response and removes its metadata.
+/// Awaits a response and discards its gRPC metadata.
 pub(super) async fn into_message<R>(answer: impl Future<Output = Result<Response<R>, Status>>) -> Result<R, Status> {
     answer.await.map(Response::into_inner)
 }

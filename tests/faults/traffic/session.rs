@@ -1,4 +1,4 @@
-//! The state of one client: its random choices, the node that it uses, and its calls. Every attempt is recorded.
+//! Per-client state, and the logic for sending and retrying calls. Every attempt is recorded.
 
 use std::time::Duration;
 
@@ -20,12 +20,12 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The time for which a write with a request id is retried. This constant and the next two do the same as
-/// `roster_client` (`crates/client/src/retry.rs`).
+/// The retry budget for a write with a request id. Together with [`ATTEMPT_TIMEOUT`] and [`ROUND_BACKOFF`], it mirrors
+/// the client library's retry policy (`crates/client/src/retry.rs`).
 const RETRY_DURATION: Duration = Duration::from_secs(10);
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 const ROUND_PAUSE: std::ops::RangeInclusive<Duration> = Duration::from_millis(25)..=Duration::from_millis(200);
-/// Failures after which another node may succeed.
+/// Failures that are worth retrying on another node.
 const RETRYABLE: [&str; 7] = [
     "NO_LEADER",
     "NO_QUORUM",
@@ -35,13 +35,13 @@ const RETRYABLE: [&str; 7] = [
     "OVERLOADED",
     UNREACHABLE,
 ];
-/// The pause after a failed attempt.
+/// The backoff after a failed attempt.
 const RETRY_PAUSE: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(80);
-/// The percentage of calls whose deadline is in [`LONG_DEADLINE`]. A node's own limit of 5 s ends them first.
+/// The percentage of calls that use a [`LONG_DEADLINE`].
 const LONG_DEADLINE_PERCENT: u32 = 12;
-/// The longer deadlines.
+/// Deadlines long enough for the server's own 5 s limit to fire first.
 const LONG_DEADLINE: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::from_secs(8);
-/// Spreads the numbers of the clients over different random sequences.
+/// A multiplier that maps consecutive client ids to well-separated RNG seeds.
 const SEED_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// A call, which may have several attempts. All of them send the same request.
@@ -59,7 +59,7 @@ pub(super) struct LogicalCall {
 }
 
 impl LogicalCall {
-    /// Returns whether at least one attempt was made.
+    /// Returns true if at least one attempt was made.
     pub(super) fn is_begun(&self) -> bool {
         self.attempts > 0
     }
@@ -130,8 +130,8 @@ impl Session {
         }
     }
 
-    /// Creates another part of the same client, for its stream, with connections and random choices of its own. It must
-    /// not create marks, because they wouldn't be unique.
+    /// Creates a second session for the same client, with its own connections and RNG, e.g. to run a stream
+    /// concurrently. The fork must not create marks, because they would collide with the parent's.
     pub(super) fn fork(&mut self) -> Self {
         let mut rng = StdRng::seed_from_u64(self.rng.next_u64());
         let at = rng.random_range(0..self.links.len());
@@ -150,18 +150,18 @@ impl Session {
         }
     }
 
-    /// Returns whether the client hasn't been stopped.
+    /// Returns true if the client hasn't been stopped.
     pub(super) fn is_running(&self) -> bool {
         !self.stop.is_cancelled()
     }
 
-    /// Waits for the pause between two calls, or until the client is stopped.
+    /// Sleeps for a random think time, or until the client is stopped.
     pub(super) async fn think(&mut self) {
         let pause = self.rng.random_range(self.options.think.clone());
         self.sleep(pause).await;
     }
 
-    /// Waits for this long, or until the client is stopped.
+    /// Sleeps for `pause`, or until the client is stopped.
     pub(super) async fn sleep(&self, pause: Duration) {
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
@@ -183,12 +183,12 @@ impl Session {
         }
     }
 
-    /// Switches to this node.
+    /// Switches to the node with the given index.
     pub(super) fn use_node(&mut self, node: usize) {
         self.at = node;
     }
 
-    /// Opens a new connection to the current node, because some servers and proxies limit each connection.
+    /// Opens a new connection to the current node, because some servers and proxies enforce per-connection limits.
     pub(super) fn reconnect(&mut self) {
         self.links[self.at].reconnect();
     }
@@ -207,7 +207,7 @@ impl Session {
         u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Returns a new incarnation, which is greater than all earlier ones of any client.
+    /// Returns a new incarnation, higher than any that a client has used so far.
     pub(super) fn incarnation(&self) -> i64 {
         i64::try_from(self.recorder.next_id()).unwrap_or(i64::MAX)
     }
@@ -218,7 +218,7 @@ impl Session {
         format!("{}-{}", self.number, self.marks)
     }
 
-    /// Creates a call without sending it. Two of three writes have a request id.
+    /// Creates a call without sending it. Two thirds of writes get a request id.
     pub(super) fn call(&mut self, request: Request) -> LogicalCall {
         let id = self.recorder.next_id();
         let writes = !request.is_read() && !matches!(request, Request::Renew { .. });
@@ -233,7 +233,7 @@ impl Session {
         }
     }
 
-    /// Returns the same request as another call, as of a client that renews a lease by repeating its Register.
+    /// Creates a new call with the same request as `call`. Used to renew a lease by resending its Register.
     pub(super) fn same_request(&mut self, call: &LogicalCall) -> LogicalCall {
         let again = self.call(call.request.clone());
         LogicalCall {
@@ -282,7 +282,7 @@ impl Session {
         let answer = self.send(call, limit).await;
         self.choose_next(&answer);
         if matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. }) {
-            // Pause, so that an unavailable cluster isn't flooded with requests.
+            // Back off, to avoid flooding an unavailable cluster.
             let pause = self.rng.random_range(RETRY_PAUSE);
             self.sleep(pause).await;
         }
@@ -303,8 +303,8 @@ impl Session {
         answer
     }
 
-    /// Makes attempts at one node after another until the outcome is known. A read, or a write without a request id,
-    /// has at most `tries` attempts. Pass 1 if repeating it could do harm.
+    /// Retries a call on different nodes until its outcome is known. Reads and writes without a request id are limited
+    /// to `max_attempts`; pass 1 if the call isn't idempotent.
     pub(super) async fn call_until_settled(&mut self, call: &mut LogicalCall, tries: u32) -> Answer {
         if call.request_id.is_some() {
             return self.retry(call).await;
@@ -320,7 +320,7 @@ impl Session {
         answer
     }
 
-    /// Retries a write with a request id. It tries the nodes in turn and pauses only after each round.
+    /// Retries a write that has a request id. Tries the nodes round-robin, backing off after each full round.
     async fn retry(&mut self, call: &mut LogicalCall) -> Answer {
         let until = Instant::now() + RETRY_DURATION;
         let (mut failed, mut pause) = (0, *ROUND_PAUSE.start());
@@ -345,12 +345,12 @@ impl Session {
         }
     }
 
-    /// Starts to record an attempt. It is recorded however it ends, even if it is dropped.
+    /// Starts recording an attempt. The returned guard writes it to the history when dropped.
     pub(super) fn begin(&self, call: &mut LogicalCall, node: Option<String>) -> OpenCall {
         self.begin_at(call, node, self.recorder.now())
     }
 
-    /// Starts to record an attempt that may have been sent as early as `sent`.
+    /// Starts recording an attempt that may have been sent as early as `sent`.
     pub(super) fn begin_at(&self, call: &mut LogicalCall, node: Option<String>, sent: RunNanos) -> OpenCall {
         let attempt = call.attempts;
         call.attempts += 1;
@@ -393,14 +393,14 @@ impl Session {
     }
 }
 
-/// An attempt in progress. It is recorded when it ends. If it is dropped, its outcome is unknown.
+/// An in-flight attempt, written to the history on drop. If `end` isn't called, a write's outcome is unknown.
 pub(super) struct OpenCall {
     recorder: Recorder,
     call: Option<Call>,
 }
 
 impl OpenCall {
-    /// Sets the deadline that the node was given.
+    /// Records the timeout sent with the request.
     fn within(mut self, limit: Duration) -> Self {
         if let Some(call) = &mut self.call {
             call.deadline_ns = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
@@ -435,7 +435,7 @@ impl Drop for OpenCall {
     }
 }
 
-/// Returns the record in a response, or the first one of several.
+/// Returns the first record in a response, if any.
 pub(super) fn record_of(answer: &Answer) -> Option<&crate::history::Record> {
     match answer {
         Answer::Done {
@@ -450,7 +450,7 @@ pub(super) fn record_of(answer: &Answer) -> Option<&crate::history::Record> {
     }
 }
 
-/// Returns whether the state machine rejected the call for this reason.
+/// Returns true if the state machine rejected the call for this reason.
 pub(super) fn is_rejected(answer: &Answer, name: &str) -> bool {
     matches!(answer, Answer::Rejected { reason, .. } if reason == name)
 }

@@ -15,7 +15,7 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The reason of a watch that its client canceled.
+/// The end reason recorded when the client cancels a watch.
 const CANCELED: &str = "CANCELED";
 
 /// The result of adding a message.
@@ -24,18 +24,18 @@ pub(super) enum AssemblyResult {
     Staged,
     /// The step is complete.
     Step(Step),
-    /// The watch has ended, for this reason.
+    /// The watch ended with the given reason.
     Canceled(String),
 }
 
-/// The messages of an incomplete step.
+/// Accumulates messages until they form a complete watch step.
 #[derive(Debug, Default)]
 pub(super) struct StepAssembler {
     step: Option<Step>,
 }
 
 impl StepAssembler {
-    /// Adds a message that was read at this time.
+    /// Adds a message that was received at time `at`.
     pub(super) fn add(&mut self, message: v1::WatchResponse, at: u64) -> AssemblyResult {
         let kind = match message.kind() {
             Kind::Snapshot => StepKind::Snapshot,
@@ -90,7 +90,7 @@ fn change(change: v1::Change) -> Change {
     }
 }
 
-/// Returns the name of a reset's reason in the API.
+/// Returns the API's name for a reset reason.
 pub(super) fn reset_name(reason: reset::Reason) -> String {
     match reason {
         reset::Reason::Unspecified => "UNSPECIFIED",
@@ -110,14 +110,15 @@ fn reason(status: Option<tonic_types::Status>) -> String {
     }
 }
 
-/// A watch stream in progress. It is recorded when it ends. If it is dropped, it counts as open when the run ended.
+/// An open watch stream, written to the history on drop. If `end` isn't called, the stream is recorded as still open at
+/// the end of the run.
 pub(super) struct OpenWatch {
     recorder: Recorder,
     stream: Option<WatchStream>,
 }
 
 impl OpenWatch {
-    /// Starts to record a stream. Call this before the request is sent.
+    /// Starts recording a stream. Call this before the request is sent.
     pub(super) fn begin(
         recorder: &Recorder,
         watcher: u64,
@@ -172,13 +173,13 @@ impl OpenWatch {
         }
     }
 
-    /// Returns the position of the last step.
+    /// Returns the resume position, i.e. the revision of the last step.
     pub(super) fn position(&self) -> Option<i64> {
         let steps = &self.stream.as_ref()?.steps;
         steps.last().map(|step| step.revision)
     }
 
-    /// Ends the stream for this reason.
+    /// Ends the stream with the given reason.
     pub(super) fn end(mut self, reason: impl Into<String>) {
         let at = self.recorder.now();
         if let Some(stream) = &mut self.stream {

@@ -1,5 +1,5 @@
-//! Runs every kind of client against a real cluster for some seconds and restarts one node. Every kind of request,
-//! response and step must occur, because otherwise some checkers would have nothing to check.
+//! Runs every kind of client against a real cluster for a few seconds, restarting one node along the way. The traffic
+//! must include every kind of request, response and watch step, or some checkers would pass vacuously.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,7 +21,7 @@ use crate::{
 
 /// The minimum time that the clients run before a node is killed, and again afterwards.
 const RUN_MIN: Duration = Duration::from_secs(6);
-/// The maximum time until everything has occurred, on a busy machine.
+/// The timeout for all expected calls to occur. It is generous, to allow for busy machines.
 const OCCURRENCE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The requests and results that must occur.
 const CALLS: [&str; 27] = [
@@ -53,7 +53,7 @@ const CALLS: [&str; 27] = [
     "services: done records",
     "namespaces: done records",
 ];
-/// Events that must occur in watches, which are recorded only when they end.
+/// The watch events that must occur. Unlike calls, they can't be polled for: a watch is only recorded once it ends.
 const WATCHES: [&str; 11] = [
     "watch from snapshot",
     "watch from after",
@@ -123,7 +123,7 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     recorder.finish().unwrap()
 }
 
-/// Returns what never occurred.
+/// Returns the expected events that never occurred.
 fn missing<'a>(occurred: &BTreeMap<String, usize>, wanted: &[&'a str]) -> Vec<&'a str> {
     let never = wanted.iter().filter(|&&name| !occurred.contains_key(name));
     never.copied().collect()
@@ -144,7 +144,7 @@ async fn record_logs(cluster: &mut Cluster, recorder: &Recorder) {
     }
 }
 
-/// Returns how often everything occurred, by name.
+/// Counts the events in a history by name.
 fn occurred(history: &History) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     let mut count = |name: String| *counts.entry(name).or_insert(0) += 1;
@@ -234,8 +234,8 @@ fn first_word(reason: &str) -> &str {
     reason.split(':').next().unwrap_or(reason)
 }
 
-/// Verifies that calls without a request id can be told apart by their marks, incarnations and leases, so no two may
-/// share one. Only a Register that is repeated to renew its lease keeps its mark.
+/// Asserts that calls can be identified without a request id: marks are unique, and each incarnation is deregistered by
+/// only one call. The exception is a Register resent to renew its lease, which keeps its mark.
 fn assert_recognisable(history: &History) {
     let mut marks: BTreeMap<&str, &Request> = BTreeMap::new();
     let mut ends: BTreeMap<(&str, i64), u64> = BTreeMap::new();
@@ -304,7 +304,7 @@ async fn traffic_gives_every_checker_work() {
         "the client library never reported an instance as held"
     );
     let options = CheckOptions {
-        // After one kill on a busy machine, the success rate of a few seconds proves nothing.
+        // The run is too short for a meaningful success rate, given the kill and a possibly busy machine.
         success_min: None,
         ..CheckOptions::default()
     };

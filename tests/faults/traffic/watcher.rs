@@ -1,4 +1,4 @@
-//! A client with one watch at a time, which it resumes at other nodes or replaces by a new one.
+//! A client that runs one watch at a time, and either resumes it on another node or replaces it when the stream ends.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use super::{
 };
 use crate::history::{Answer, Request, Selector, Start};
 
-/// The time for which a node may be silent, in addition to some progress intervals.
+/// The base timeout for a silent stream. [`WatchSpec::silence_timeout`] adds a few progress intervals.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// The pause before the watch is resumed.
 const PAUSE: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(150);
-/// The maximum number of old positions that the client remembers, to start new watches there.
+/// The maximum number of old resume positions to keep as starting points for new watches.
 const OLD_MAX: usize = 16;
 
-/// A watch that a client wants. All streams that serve it share the watcher's id.
+/// The parameters of a logical watch, which may span several streams with the same watcher id.
 pub(super) struct WatchSpec {
     pub(super) watcher: u64,
     pub(super) selector: Selector,
@@ -51,7 +51,7 @@ impl WatchSpec {
         }
     }
 
-    /// Converts the watch to a request. Its position belongs to the cluster that the session knows.
+    /// Builds the watch request. `cluster_id` is used for the resume position.
     pub(super) fn to_wire(&self, cluster_id: &str) -> v1::WatchRequest {
         v1::WatchRequest {
             selector: Some(selector_to_wire(&self.selector)),
@@ -68,7 +68,7 @@ impl WatchSpec {
         }
     }
 
-    /// Starts to record a stream of this watch.
+    /// Starts recording a stream of this watch.
     pub(super) fn begin(&self, session: &Session) -> OpenWatch {
         let (node, _) = session.node();
         OpenWatch::begin(
@@ -84,13 +84,13 @@ impl WatchSpec {
         )
     }
 
-    /// Returns the time after which a silent stream is abandoned.
+    /// Returns how long to wait for a message before abandoning the stream.
     pub(super) fn silence_timeout(&self) -> Duration {
         self.interval * 4 + SILENCE_MAX
     }
 }
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let slow = session.number.is_multiple_of(3);
     let mut old: Vec<i64> = Vec::new();
@@ -139,14 +139,14 @@ async fn first(session: &mut Session, old: &[i64]) -> WatchSpec {
     wanted
 }
 
-/// Runs one stream until it ends or the client randomly leaves it. Returns its last position.
+/// Runs one stream until it ends or the client randomly disconnects. Returns the resume position.
 async fn one_stream(session: &mut Session, wanted: &WatchSpec, slow: bool) -> Option<i64> {
     let mut open = wanted.begin(session).slow(slow);
     let end = follow(session, wanted, slow, &mut open).await;
     let position = open.position();
     match end {
         Some(reason) => open.end(reason),
-        // The stream counts as open when the run ended.
+        // Dropping the stream records it as still open at the end of the run.
         None => drop(open),
     }
     position

@@ -1,15 +1,15 @@
-//! A client whose earlier incarnations still send Registers, Updates and Deregisters. These must not affect later
-//! incarnations.
+//! A client that keeps sending Registers, Updates and Deregisters from outdated incarnations. These writes must not
+//! affect newer incarnations.
 
 use rand::Rng as _;
 
 use super::{content, session::Session};
 use crate::history::{Answer, Hold, Key, Request};
 
-/// The maximum number of attempts of a call that can safely be repeated.
+/// The maximum number of attempts for an idempotent call.
 const TRIES: u32 = 3;
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     while session.is_running() {
         let key = if session.rng.random_bool(0.3) {
@@ -23,7 +23,7 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Registers two incarnations of an instance, and then continues to send writes of the first one.
+/// Registers two incarnations of an instance, then keeps writing as the older one.
 async fn send_late_writes(session: &mut Session, key: Key) {
     let first = session.incarnation();
     register(session, &key, first).await;
@@ -52,7 +52,7 @@ async fn send_late_writes(session: &mut Session, key: Key) {
             deregister(session, &key, incarnation).await;
         }
         if session.rng.random_bool(0.3) {
-            // Writes of an incarnation that was deregistered must be rejected, too.
+            // A deregistered incarnation must be fenced too.
             register(session, &key, incarnation).await;
         }
     }
@@ -72,7 +72,7 @@ async fn deregister(session: &mut Session, key: &str, incarnation: i64) {
     });
     let answer = session.call_until_settled(&mut deregister, 1).await;
     if matches!(answer, Answer::Unknown { .. }) && session.rng.random_bool(0.5) {
-        // Repeat the call, as a shutdown hook may do.
+        // Retry, as a shutdown hook might.
         session.attempt(&mut deregister).await;
     }
 }

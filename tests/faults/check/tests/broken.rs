@@ -1,4 +1,4 @@
-//! Tests that generated histories are accepted, and rejected once they are broken in one of many ways.
+//! Tests that the checkers accept generated histories, and reject them after a mutation introduces a violation.
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
@@ -12,12 +12,13 @@ use crate::{
 const SEEDS: u64 = 40;
 const TURNS: usize = 600;
 
-/// A way to break a history. `apply` returns whether there was anything to break. Then one of `caught_by` must reject it.
+/// A way to corrupt a history. `apply` returns false if it found nothing to mutate. If it returns true, one of the
+/// checkers in `caught_by` must reject the history.
 struct Break {
     name: &'static str,
     caught_by: &'static [&'static str],
     apply: fn(&mut History, &mut StdRng) -> bool,
-    /// Whether it is possible that no client observed what was broken.
+    /// True if the mutation may be invisible to all clients, and thus undetectable.
     may_hide: bool,
 }
 
@@ -92,7 +93,7 @@ const BREAKS: &[Break] = &[
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
             change_row(history, rng, |row| match row {
-                // Most of the TTL is left, and no revision of these histories lasts for the rest.
+                // Pick a lease with most of its TTL left, so that it is unlikely to have run down within one revision.
                 Row::Lease { remaining_ns, .. } if *remaining_ns > 900_000_000 => {
                     *remaining_ns = 1;
                     true
@@ -182,7 +183,7 @@ const BREAKS: &[Break] = &[
     },
 ];
 
-/// Returns options without A1, because many calls of a generated history fail.
+/// Returns options with A1 disabled, because generated histories contain many failed calls.
 fn options() -> CheckOptions {
     CheckOptions {
         success_min: None,
@@ -190,8 +191,8 @@ fn options() -> CheckOptions {
     }
 }
 
-/// Returns options with a short time limit. The search may take long if a history isn't linearizable, and giving up is
-/// also reported as a violation.
+/// Returns options with a short I5 timeout. The search can be slow on a non-linearizable history, and a timeout is
+/// reported as a violation anyway.
 fn short_search_options() -> CheckOptions {
     CheckOptions {
         wgl_time_max: std::time::Duration::from_millis(300),
@@ -327,7 +328,7 @@ fn repeat_change(history: &mut History, rng: &mut StdRng) -> bool {
     false
 }
 
-/// Returns whether a change is a normal put, and not a difference after a snapshot was installed.
+/// Returns true if a change is an ordinary put, rather than part of the diff sent after a snapshot install.
 fn is_plain(change: &crate::history::Change) -> bool {
     change
         .put
@@ -388,7 +389,7 @@ fn lacking(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-/// Changes the rows of some overview. Returns whether there was one that could be changed.
+/// Applies `change` to the rows of a random overview. Returns false if there is no suitable overview.
 fn overview(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
     let rows = |call: &mut Call| match &mut call.answer {
         Answer::Done {
@@ -425,7 +426,7 @@ fn is_done_write(call: &Call) -> bool {
     matches!(call.request, Request::Register { .. }) && matches!(call.answer, Answer::Done { .. })
 }
 
-/// Gives all commands with this mark another one, which belongs to no call, and removes their request ids.
+/// Detaches all commands marked `lost` from their call, by changing the mark and clearing the request ids.
 fn replace_mark(history: &mut History, lost: &str) {
     for record in &mut history.logs {
         if let Payload::Entry(Entry {
@@ -474,7 +475,7 @@ fn phantom(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-/// Applies an attempt that its client has given up at the very end, long after its deadline.
+/// Appends an abandoned write to the end of the log, long after its deadline.
 fn late_attempt(history: &mut History, _rng: &mut StdRng) -> bool {
     let end = history.calls.iter().map(|call| call.sent).max().unwrap();
     let given_up = |call: &&Call| {
@@ -575,7 +576,7 @@ fn before_cause(history: &mut History, _rng: &mut StdRng) -> bool {
     true
 }
 
-/// Advances lease time by 1.5 s from the middle on. Returns whether this changed when leases expire.
+/// Advances lease time by 1.5 s in the second half of the log. Returns true if this changed when leases expire.
 fn leap(history: &mut History, _rng: &mut StdRng) -> bool {
     let ends = |history: &History| -> Vec<(u64, i64)> {
         let events = LogReplay::of(history, ReplayOptions::default()).events;

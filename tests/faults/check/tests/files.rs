@@ -1,7 +1,7 @@
 //! Tests each checker with two histories. Every checker accepts `NAME.good.jsonl`. `NAME.bad.jsonl` differs in one
 //! detail, and only the checker of that name rejects it.
 //!
-//! I5 is an exception, because it is a second check of I1 to I4: whatever I5 rejects, one of them rejects, too.
+//! I5 is the exception: it cross-checks I1 to I4, so any history that fails I5 also fails one of those.
 
 use std::{collections::BTreeSet, path::PathBuf};
 

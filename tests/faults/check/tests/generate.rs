@@ -1,5 +1,5 @@
-//! Generates correct histories. The naive model acts as the cluster. The calls of its clients overlap, lose their
-//! responses and are retried, and some clients watch.
+//! Generates correct histories, with the naive model acting as the cluster. The histories include concurrent calls,
+//! lost responses, retries and watches.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,7 +29,7 @@ const KEYS: [&str; 6] = [
 /// The maximum number of open watches.
 const WATCHES_MAX: usize = 8;
 const MS: u64 = 1_000_000;
-/// The time after which a stamp is due if nothing else happens.
+/// The interval between tick entries while the log is otherwise idle.
 const STAMP_EVERY: u64 = 200 * MS;
 
 /// A change that the model reported.
@@ -41,12 +41,12 @@ struct ModelChange {
     reason: Option<&'static str>,
 }
 
-/// A call in progress.
+/// An in-flight call.
 struct Pending {
     call: Call,
     /// The response, once the call has taken effect.
     answer: Option<Answer>,
-    /// Whether the client no longer waits for the response.
+    /// True if the client has stopped waiting for the response.
     given_up: bool,
 }
 
@@ -145,7 +145,7 @@ impl Generator {
             if self.rng.random_bool(0.1) {
                 self.give_up();
             }
-            // Some calls that the client gave up never arrive.
+            // Some abandoned calls never reach the cluster.
             self.pending
                 .retain(|pending| !pending.given_up || self.rng.random_bool(0.5));
         }
@@ -154,7 +154,7 @@ impl Generator {
         }
     }
 
-    /// Appends a record to every node's log.
+    /// Appends an entry to every node's log.
     fn log(&mut self, payload: &Payload) {
         self.index += 1;
         for node in NODES {
@@ -314,7 +314,7 @@ impl Generator {
         }
     }
 
-    /// Returns a renewal of leases, some of which no longer exist.
+    /// Returns a request to renew random leases, which may no longer exist.
     fn renewal(&mut self) -> Request {
         let leases = (0..2).map(|_| self.any_lease()).collect();
         Request::Renew { leases, stream: false }
@@ -352,7 +352,7 @@ impl Generator {
         }
     }
 
-    /// Lets a random call take effect, whether or not its client still waits.
+    /// Executes a random in-flight call, even if its client has given up.
     fn take_effect(&mut self) {
         let waiting: Vec<usize> = (0..self.pending.len())
             .filter(|at| self.pending[*at].answer.is_none())
@@ -370,7 +370,7 @@ impl Generator {
             _ => written(&self.apply(Vec::new(), Some(&call))),
         };
         self.pending[at].answer = Some(answer);
-        // A call that the client gave up is over once it has taken effect.
+        // Nobody is waiting for the response to an abandoned call, so drop it.
         let over = self.pending[at].given_up;
         if over {
             self.pending.remove(at);
@@ -435,7 +435,7 @@ impl Generator {
         self.history.calls.push(pending.call);
     }
 
-    /// Lets a client give up a call, and perhaps retry it. The call may still take effect.
+    /// Makes a client abandon a call and possibly retry it. The abandoned attempt may still take effect.
     fn give_up(&mut self) {
         let Some(at) = (0..self.pending.len()).find(|at| !self.pending[*at].given_up) else {
             return;
@@ -448,7 +448,7 @@ impl Generator {
         } else if self.pending[at].answer.is_some() {
             self.pending.remove(at);
         } else if self.rng.random_bool(0.2) {
-            // The node reports that it did nothing.
+            // The node reports that the write was not applied.
             call.answer = Answer::Failed {
                 reason: "NO_LEADER".into(),
             };
@@ -551,7 +551,7 @@ impl Generator {
         self.watching.push_back(watching);
     }
 
-    /// Returns the revision at which a step ends: the latest one or an earlier one.
+    /// Picks a random end revision for the next watch step, up to the current revision.
     fn through(&mut self, position: i64) -> i64 {
         let least = position.min(self.revision);
         self.rng.random_range(least..=self.revision)

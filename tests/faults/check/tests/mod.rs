@@ -1,5 +1,4 @@
-//! Tests of the checkers: with two small histories for each invariant, and with generated histories that are correct or
-//! broken in one way.
+//! Tests for the checkers, using a pair of small hand-written histories per invariant as well as generated histories.
 
 mod broken;
 mod files;

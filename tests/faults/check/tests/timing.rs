@@ -1,5 +1,5 @@
-//! Tests that need special timing, faults or fields: responses that are late or missing, views that are too old, and
-//! fields that are lost.
+//! Checker tests that need specific timings, faults or fields: late or missing responses, stale views and dropped
+//! request fields.
 
 use super::generate::generate;
 use crate::{
@@ -38,8 +38,7 @@ fn fault(kind: &str, node: &str, from: RunNanos, until: RunNanos) -> Fault {
     }
 }
 
-/// Returns a history in which one call took `elapsed`, with the node that was called and the time at which the call was
-/// sent.
+/// Returns a history in which one call took `elapsed`, along with that call's node and send time.
 fn slow_call(which: fn(&Request) -> bool, elapsed: RunNanos) -> (History, String, RunNanos) {
     let mut history = generate(3, TURNS);
     let call = history.calls.iter_mut().find(|call| {
@@ -56,7 +55,7 @@ fn slow_call(which: fn(&Request) -> bool, elapsed: RunNanos) -> (History, String
 fn slow_response_of_reachable_node_is_reported() {
     let (mut history, node, sent) = slow_call(is_register, 7 * S);
     assert_eq!(rejecting_checkers(&history), ["A2"]);
-    // A node that is cut off from its peers can still respond, but not one that was killed.
+    // A partitioned node must still respond. A node that is unreachable or dead is exempt.
     history.faults = vec![fault("partition", &node, sent, sent + 8 * S)];
     assert_eq!(rejecting_checkers(&history), ["A2"]);
     history.faults[0].client_impact = ClientImpact::Isolated;
@@ -122,7 +121,8 @@ fn invalid_revision_is_reported_without_panic() {
     }
 }
 
-/// Returns a history with an idle watch on a node that is cut off at the end. The watch ends `ended` later.
+/// Returns a history with an idle watch whose node is partitioned after the last call. The watch ends `ends_after`
+/// nanoseconds into the partition.
 fn quiet_watch(max_age: RunNanos, ended: RunNanos) -> History {
     let mut history = generate(7, TURNS);
     let end = history.calls.iter().map(|call| call.ended).max().unwrap();
@@ -228,7 +228,7 @@ fn second_of_two_kills_is_checked() {
     }
 }
 
-/// A registration with a TTL of 1 s whose second attempt is answered, and a list at 1.5 s that no longer contains it.
+/// A Register with a 1 s TTL that succeeds on a retry at 0.9 s, and a list at 1.5 s that is missing the instance.
 const REPEATED: &str = r#"
 {"run":{"harness":"test","seed":1,"nodes":3,"replay":"none"}}
 {"call":{"id":1,"client":1,"sent":0,"ended":100000000,"request":{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}},"answer":{"unknown":{"reason":"DEADLINE"}},"node":"n1","request_id":"r1"}}

@@ -1,4 +1,4 @@
-//! Converts recorded calls to the steps that the search orders.
+//! Converts recorded calls into operations for the linearizability search.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,20 +14,20 @@ use crate::{
     replay::{EventKind, ExpectedRecord, Position, RecordChange, service_of},
 };
 
-/// A call or the end of a lease, with the period in which it took effect.
+/// A call or lease expiry, with bounds on when it took effect.
 #[derive(Clone, Debug)]
 pub(in super::super) struct TimedStep {
     pub(super) sent: RunNanos,
-    /// `At::MAX` = unknown.
+    /// `RunNanos::MAX` if unknown.
     pub(super) ended: RunNanos,
-    /// The position in the log. It only decides what the search tries first.
+    /// The log position. Only used as a hint for which operation to try first.
     pub(super) hint: Position,
-    /// The index in the history's calls.
+    /// The index into `History::calls`.
     pub(super) call: Option<usize>,
     pub(super) step: SearchStep,
 }
 
-/// The numbers of keys and marks. Keys of the same service have consecutive numbers.
+/// Interns keys and marks as numbers. Keys of the same service get consecutive numbers.
 pub(super) struct Keys {
     names: Vec<Key>,
     numbers: BTreeMap<Key, u32>,
@@ -67,7 +67,7 @@ impl Keys {
         (self.number(&record.key), (record.incarnation, self.mark(&record.mark)))
     }
 
-    /// Returns the numbers of the keys that a selector includes.
+    /// Returns the ranges of key numbers that a selector covers.
     fn ranges(&self, selector: &Selector) -> Vec<(u32, u32)> {
         let service = |key: &Key| service_of(key).to_owned();
         let range = |within: &dyn Fn(&str) -> bool| -> Range<usize> {
@@ -96,7 +96,7 @@ impl Keys {
             .collect()
     }
 
-    /// Returns the state at a position of the log.
+    /// Returns the state at a log position.
     pub(super) fn state_at(&self, case: &Case<'_>, place: Position) -> State {
         let revision = case.witness.revision_at(place);
         let standing = self
@@ -113,7 +113,7 @@ impl Keys {
     }
 }
 
-/// Returns everything that the search has to order, unsorted.
+/// Returns all operations to linearize, in no particular order.
 pub(super) fn all(case: &Case<'_>) -> (Keys, Vec<TimedStep>) {
     let mut names: BTreeSet<&str> = BTreeSet::new();
     for call in &case.history.calls {
@@ -127,12 +127,12 @@ pub(super) fn all(case: &Case<'_>) -> (Keys, Vec<TimedStep>) {
     let mut answered: BTreeSet<&str> = BTreeSet::new();
     for (number, call) in case.history.calls.iter().enumerate() {
         let Some(hint) = case.order.place[number] else { continue };
-        // All attempts with one request id are one call. It ended with the first response.
+        // Attempts that share a request id form a single operation, which ends with the first response.
         if call.request_id.as_ref().is_some_and(|id| !answered.insert(id)) {
             continue;
         }
         let step = match &call.request {
-            // The response doesn't tell what was removed.
+            // The response doesn't list the removed instances, so take them from the log.
             Request::Revoke { .. } => gone(&mut keys, &case.witness.event(hint).changes),
             _ => step(&mut keys, call, &mut ranges),
         };
@@ -187,10 +187,10 @@ fn gone(keys: &mut Keys, changes: &[RecordChange]) -> Option<SearchStep> {
     (!records.is_empty()).then_some(SearchStep::Gone(records))
 }
 
-/// Adds the writes without a response that took effect according to the log, at any time after they were sent.
+/// Adds the writes that got no response but were committed. They may be linearized at any time after they were sent.
 fn unknown(case: &Case<'_>, keys: &mut Keys, all: &mut Vec<TimedStep>) {
     for group in case.matches.groups.values() {
-        // If the history was cut short, the attempts may be missing. Then the write may have been sent at any time.
+        // A truncated history may be missing the attempts. In that case, assume the earliest possible send time.
         let sent = group
             .attempts
             .iter()
@@ -263,7 +263,7 @@ fn write(keys: &mut Keys, request: &Request) -> Option<SearchStep> {
 
 type Ranges = BTreeMap<String, Vec<(u32, u32)>>;
 
-/// Returns what an answered call did or found; `None` if the search doesn't consider it.
+/// Converts a completed call into an operation. Returns `None` for calls that the search ignores.
 fn step(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<SearchStep> {
     match (&call.request, &call.answer) {
         (request, _) if request.is_stale_read() => None,
@@ -280,7 +280,7 @@ fn step(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<SearchStep>
             Some(SearchStep::Shows {
                 ranges,
                 records: records.iter().map(|record| keys.record(record)).collect(),
-                // The search knows neither the status nor the tags of a record.
+                // The search doesn't model status or tags, so it can't verify that a filtered list is complete.
                 exactly: !selector.serving && selector.tag.is_none(),
             })
         }
@@ -328,7 +328,7 @@ fn get(keys: &mut Keys, key: &Key, answer: &Answer) -> Option<SearchStep> {
     }
 }
 
-/// Returns the parts of a call that concern single records. A list has none.
+/// Splits an operation into one operation per key. Multi-key and filtered lists are dropped.
 pub(super) fn split(call: &TimedStep) -> Vec<(u32, TimedStep)> {
     let part = |key: u32, step: SearchStep| (key, TimedStep { step, ..call.clone() });
     match &call.step {

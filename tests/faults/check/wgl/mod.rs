@@ -1,16 +1,14 @@
-//! I5: checks linearizability a second time, with the search algorithm of Wing and Gong and Lowe's cache of visited
-//! states.
+//! I5: an independent linearizability check, using the Wing & Gong search with Lowe's memoization (WGL).
 //!
 //! The search uses only the requests, the responses and their times. It ignores revisions, digests and the order of the
 //! log.
 //!
-//! From the log, it takes what clients can't know: which writes of unknown outcome took effect, which leases ended with
-//! which instances (but not when), and the initial state of a window in the middle of the run. It also tries calls in
-//! the order of the log first. This confirms correct histories quickly, and doesn't affect which histories are
-//! accepted.
+//! The log only supplies what clients can't know: which writes with an unknown outcome took effect, which instances
+//! were removed with each lease (but not when), and the initial state of each window. As a heuristic, the search also
+//! tries calls in log order first. This speeds up correct histories without changing the verdict.
 //!
-//! The search covers the history of each record over the whole run. This misses anomalies between records, so a second
-//! search covers all records together, with lists and batches, in windows. A search that takes too long is a failure.
+//! The first pass checks each key separately over the whole run. That misses cross-key anomalies, so a second pass
+//! checks the whole state, including lists and batches, in fixed-size windows. A timeout fails the check.
 
 mod calls;
 mod search;
@@ -28,10 +26,10 @@ use search::{Verdict, search};
 use state::State;
 
 pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
-    // This is real time. It affects the result only if the search gives up.
+    // This uses the real clock, which only affects the result if the search times out.
     let until = Instant::now() + case.options.wgl_time_max;
     let (keys, mut calls) = all(case);
-    // A read comes after the write that it observed, so that no window ends between them.
+    // Sort each read after the write it observed, so that it can't land in an earlier window than the write.
     calls.sort_by_key(|call| (call.hint, call.step.is_read(), call.sent));
     let mut of_key: BTreeMap<u32, Vec<TimedStep>> = BTreeMap::new();
     for call in &calls {
@@ -58,7 +56,7 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Searches for a valid order of the calls. Returns whether to continue with the next search.
+/// Runs one search and reports any violation. Returns false if the time budget is exhausted.
 fn judge(
     case: &Case<'_>,
     what: &str,

@@ -1,7 +1,7 @@
 //! Searches for an order of calls that respects real time and explains every response.
 //!
-//! A call may come next if no other remaining call had ended before it was sent. If the search reaches a state again
-//! with the same calls before it, it doesn't continue from there.
+//! A call can be linearized next if no other remaining call ended before it was sent. The search prunes a branch if it
+//! has already visited the same state with the same set of linearized calls.
 
 use std::{collections::HashSet, time::Instant};
 
@@ -10,7 +10,7 @@ use super::{
     state::{State, wide_hash},
 };
 
-/// The number of steps between two checks of the time limit.
+/// The number of search iterations between timeout checks.
 const STEPS_PER_LOOK: u32 = 256;
 
 /// The result of a search.
@@ -18,34 +18,34 @@ const STEPS_PER_LOOK: u32 = 256;
 pub(super) enum Verdict {
     /// There is a valid order.
     Linearizable,
-    /// There is no valid order. The longest attempt placed `placed` calls, and then none of the calls `stuck` could
-    /// follow.
+    /// There is no valid order. The longest valid prefix has `placed` calls, and none of the calls in `stuck` can
+    /// extend it.
     NotLinearizable { placed: usize, stuck: Vec<usize> },
-    /// The search took too long.
+    /// The search timed out.
     GaveUp { placed: usize },
 }
 
-/// A point of the search: the state, the calls that may come next, and how many of them were tried.
+/// A backtracking frame: the state, the candidates for the next call, and how many of them have been tried.
 struct Frame {
     before: State,
     next: Vec<usize>,
     tried: usize,
 }
 
-/// The remaining calls, in the order in which they were sent, and in the order in which they ended.
+/// The calls that have yet to be linearized, sorted both by send time and by end time.
 struct RemainingCalls {
     by_sent: LinkedList,
     by_ended: LinkedList,
 }
 
-/// A doubly linked list of numbers. Any number can be removed. Removed numbers must be put back in reverse order.
+/// A doubly linked list of indexes with undoable removal (dancing links). Removals must be undone in reverse order.
 struct LinkedList {
     next: Vec<usize>,
     previous: Vec<usize>,
 }
 
 impl LinkedList {
-    /// Creates a list in this order. The last element of `next` is the head of the list.
+    /// Creates a list in the given order. An extra slot at the end serves as the sentinel head.
     fn of(order: &[usize]) -> Self {
         let head = order.len();
         let mut chain = Self {
@@ -98,7 +98,7 @@ impl RemainingCalls {
         Self { by_sent, by_ended }
     }
 
-    /// Returns the calls that may come next, in the order of the log.
+    /// Returns the calls that may come next, in log order.
     fn candidates(&self, calls: &[TimedStep]) -> Vec<usize> {
         let Some(first) = self.by_ended.first() else {
             return Vec::new();
@@ -184,7 +184,7 @@ pub(super) fn search(start: &State, calls: &[TimedStep], until: Instant) -> Verd
     }
 }
 
-/// A factor that keeps the hash of the state apart from that of the calls.
+/// Scrambles the state hash, so that it can't cancel out the hash of the linearized calls when the two are XORed.
 const STATE_FACTOR: u128 = 0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835;
 
 #[cfg(test)]

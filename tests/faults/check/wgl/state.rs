@@ -1,36 +1,35 @@
-//! The state of the registry in the search: the incarnation of each record, and the call that wrote it last.
+//! The search's simplified model of the registry, which tracks only each record's incarnation and last writer.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use imbl::OrdMap;
 
-/// A record: its incarnation, and the number of its mark.
+/// A record's incarnation and interned mark.
 pub(super) type RecordVersion = (i64, u32);
 
-/// The records by the numbers of their keys. A state is cheap to copy, and identified by a hash that each change
-/// updates.
+/// The records, by interned key. Cheap to clone, and identified by an incrementally updated hash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     records: OrdMap<u32, RecordVersion>,
     hash: u128,
 }
 
-/// The effect of a call, or what the call must find.
+/// An operation on the model: either a write, or an observation that the state must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum SearchStep {
-    /// Register: puts these records. None of them may exist with a later incarnation.
+    /// Register: upserts the records. None of them may already exist with a newer incarnation.
     Put(Vec<(u32, RecordVersion)>),
-    /// Update: marks an existing record. Its incarnation must not be later than `caller` (0 = any).
+    /// Update: sets the mark of an existing record, whose incarnation must not exceed `incarnation` (0 = any).
     Mark { key: u32, asker: i64, mark: u32 },
-    /// Deregister: removes an existing record, under the same condition.
+    /// Deregister: removes an existing record, whose incarnation must not exceed `incarnation` (0 = any).
     Remove { key: u32, asker: i64 },
-    /// The end of a lease: removes exactly these records, which must exist.
+    /// Lease expiry or revocation: removes the given records, which must exist.
     Gone(Vec<(u32, RecordVersion)>),
-    /// This record doesn't exist.
+    /// A call that found no record for this key.
     Absent(u32),
-    /// The record exists with a later incarnation than this, or it existed with one.
+    /// A `FENCED` rejection: the record must either be absent or be newer than `incarnation`.
     Fenced { key: u32, asker: i64 },
-    /// A read of these ranges of key numbers: exactly these records exist, or at least these.
+    /// A read: `records` must exist. If `exactly` is set, the key ranges must contain no other records.
     Shows {
         ranges: Vec<(u32, u32)>,
         records: Vec<(u32, RecordVersion)>,
@@ -39,7 +38,7 @@ pub(super) enum SearchStep {
 }
 
 impl SearchStep {
-    /// Returns whether the step changes nothing.
+    /// Returns true if the operation is read-only.
     pub(super) fn is_read(&self) -> bool {
         matches!(self, Self::Absent(_) | Self::Fenced { .. } | Self::Shows { .. })
     }
@@ -76,7 +75,7 @@ impl State {
         (caller == 0 || life.0 <= caller).then_some(life)
     }
 
-    /// Returns the state after a step; `None` if the step isn't possible in this state.
+    /// Returns the state after an operation, or `None` if the operation is illegal in this state.
     pub(super) fn after(&self, step: &SearchStep) -> Option<Self> {
         let mut next = self.clone();
         match step {
@@ -140,7 +139,7 @@ impl State {
     }
 }
 
-/// Returns a hash that is wide enough to identify a value.
+/// Returns a 128-bit hash, which makes collisions negligible.
 pub(super) fn wide_hash(thing: &impl Hash) -> u128 {
     let half = |salt: u64| {
         let mut hasher = DefaultHasher::new();
