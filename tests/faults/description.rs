@@ -83,7 +83,7 @@ impl Description {
         }
         let run = &history.run;
         text.push_str(&format!(
-            "\n    {} with seed {}; repeat with: {}",
+            "\n    {} with seed {}; reproduce with: {}",
             run.harness, run.seed, run.replay
         ));
         text
@@ -147,7 +147,7 @@ fn event_line(witness: &LogReplay, position: Position) -> String {
             repeats,
             ..
         } => {
-            let again = if repeats.is_some() { "repeated attempt of " } else { "" };
+            let again = if repeats.is_some() { "deduplicated retry of " } else { "" };
             format!("{again}{request:?} => {:?}", reply.result)
         }
     };

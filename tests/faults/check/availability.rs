@@ -146,7 +146,7 @@ fn with_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut Fi
     let allowed = (all as f64 * (1.0 - least)) as usize;
     if bad.len() > allowed.max(FAILURES_ALWAYS_ALLOWED) {
         let description = Description::new(format!(
-            "of {all} calls to nodes that no fault hit, {} failed although there was a majority",
+            "{} of {all} calls to unaffected nodes failed while a majority was available",
             bad.len()
         ));
         let description = bad.into_iter().take(5).fold(description, Description::call);
@@ -177,7 +177,7 @@ fn without_majority(case: &Case<'_>, periods: &[FaultPeriod<'_>], findings: &mut
             findings.count_checked("A2", 1);
             if linearizable_revision(call).is_some() {
                 let description = Description::new(format!(
-                    "there was no majority from {} to {}, but a call that needs one succeeded",
+                    "there was no majority from {} to {}, but a call that needs a quorum succeeded",
                     time(period.from),
                     time(period.until)
                 ));
@@ -209,7 +209,7 @@ fn hangs(case: &Case<'_>, findings: &mut Findings<'_>) {
         let elapsed = call.ended - call.sent.min(call.ended);
         if elapsed > longest && !client_gave_up(&call.answer) {
             let description = Description::new(format!(
-                "{node} could respond to its clients, but a call took {} instead of at most {}",
+                "{node} was reachable, but a call took {} (limit: {})",
                 time(elapsed),
                 time(longest)
             ));
@@ -265,7 +265,7 @@ fn recovery(case: &Case<'_>, findings: &mut Findings<'_>) {
         .any(|call| matches!(call.answer, Answer::Done { .. } | Answer::Rejected { .. }));
     if tried.len() >= WRITES_MIN && !worked {
         let description = Description::new(format!(
-            "the last fault ended at {}, but none of {} writes until {} succeeded",
+            "the last fault ended at {}, but none of the {} writes between then and {} succeeded",
             time(over),
             tried.len(),
             time(by)

@@ -115,10 +115,10 @@ impl Coverage {
     pub(super) fn check(&self, required: &RequiredCoverage, findings: &mut Findings<'_>) {
         findings.count_checked("coverage", 1);
         let missing = [
-            (self.done < required.done, format!("{} calls answered", self.done)),
+            (self.done < required.done, format!("only {} calls completed", self.done)),
             (
                 self.done_during_faults < required.done_during_faults,
-                format!("{} calls answered during faults", self.done_during_faults),
+                format!("only {} calls completed during faults", self.done_during_faults),
             ),
             (
                 required.leader_hit && self.leader_hit == 0,
@@ -136,7 +136,7 @@ impl Coverage {
             (
                 required.unknown_both_ways && (self.unknown_found == 0 || self.unknown_not_found == 0),
                 format!(
-                    "of the writes of unknown outcome, {} are in the log and {} are not",
+                    "need both committed and uncommitted writes with an unknown outcome, got {} and {}",
                     self.unknown_found, self.unknown_not_found
                 ),
             ),
@@ -151,7 +151,7 @@ impl Coverage {
             ),
         ];
         for (_, what) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
-            findings.add_violation("coverage", Description::new(format!("too little happened: {what}")));
+            findings.add_violation("coverage", Description::new(format!("insufficient coverage: {what}")));
         }
     }
 }
@@ -160,8 +160,8 @@ impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "coverage: {} calls ({} answered, {} of them during faults; {} failed; {} of unknown outcome, with {} \
-             writes, of which {} are in the log); {} repeated attempts; {} faults ({} hit the leader, {} left no \
+            "coverage: {} calls ({} completed, {} of them during faults; {} failed; {} with unknown outcome); {} \
+             ambiguous writes ({} committed); {} deduplicated retries; {} faults ({} hit the leader, {} left no \
              majority), {} leader changes, {} installed snapshots, {} expiries; {} watches with {} changes, {} resumes, \
              {} resets ({} compacted)",
             self.calls,

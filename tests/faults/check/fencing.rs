@@ -60,10 +60,10 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
 fn put(case: &Case<'_>, place: Position, shown: &ExpectedRecord, known: &mut Lives, findings: &mut Findings<'_>) {
     let (key, life) = (&shown.record.key, shown.record.incarnation);
     if let Some((over, ended)) = known.over.filter(|(over, _)| *over > 0 && life == *over) {
-        let story = Description::new(format!("incarnation {over} of {key} returned after a Deregister"));
+        let story = Description::new(format!("incarnation {over} of {key} reappeared after a Deregister"));
         findings.add_violation("N1", story.event(case.witness, ended).event(case.witness, place));
     } else if life < known.newest {
-        let story = Description::new(format!("incarnation {life} of {key} follows {}", known.newest));
+        let story = Description::new(format!("incarnation {life} of {key} follows newer incarnation {}", known.newest));
         findings.add_violation("N3", story.event(case.witness, place));
     }
     known.newest = known.newest.max(life);

@@ -51,7 +51,7 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
         let slack = slack(case, held.until.saturating_sub(held.ttl_ms * 1_000_000), held.until);
         if seen + slack < held.until {
             let story = Description::new(format!(
-                "until {}, the client library reported that {} had lease {}, whose end was observed at {}",
+                "at {}, the client library still reported {} as holding lease {}, which had expired by {}",
                 time(held.until),
                 held.key,
                 held.lease,
@@ -81,8 +81,8 @@ fn held_for_too_long(case: &Case<'_>, held: &HeldPeriod, findings: &mut Findings
     let until = seen + scaled(ttl_ms * 1_000_000, 1.0 + case.options.drift) + slack(case, seen, held.until);
     if held.until > until {
         let story = Description::new(format!(
-            "until {}, the client library reported that {} had lease {}, whose last renewal was observed at {} and \
-             lasts until {}",
+            "at {}, the client library still reported {} as holding lease {}, but the last renewal (observed at {}) \
+             was only valid until {}",
             time(held.until),
             held.key,
             held.lease,
@@ -151,7 +151,7 @@ fn too_early(
         let life = scaled(ttl_ms * 1_000_000, 1.0 - case.options.drift);
         if seen + slack < sent + life {
             let story = Description::new(format!(
-                "lease {id} of {ttl_ms} ms had expired at {}, only {} after an acknowledged renewal was sent",
+                "lease {id} (TTL {ttl_ms} ms) had expired by {}, only {} after an acknowledged renewal was sent",
                 time(seen),
                 time(seen.saturating_sub(sent))
             ));
@@ -220,8 +220,8 @@ fn too_late(
         let due = renewed + life + allowance(case, *place, next, renewed, asked);
         if asked > due {
             let story = Description::new(format!(
-                "lease {id} of {ttl_ms} ms was renewed at {} at the latest, but a call sent at {} proves that it still \
-                 existed; it should have ended by {}",
+                "lease {id} (TTL {ttl_ms} ms) was renewed no later than {}, but a call sent at {} shows that it still \
+                 existed; it should have expired by {}",
                 time(renewed),
                 time(asked),
                 time(due)

@@ -41,7 +41,7 @@ fn delays(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
         findings.count_checked("W11", 1);
         if shown > case.witness.last_at(one.revision) {
             let description = Description::new(format!(
-                "a watch stayed at revision {} until {}, but revision {} had been observed before {}, without faults",
+                "a watch stayed at revision {} until {}, but revision {} had been observed before {} (no faults)",
                 one.revision,
                 time(next.at),
                 case.witness.revision_at(shown),
@@ -68,7 +68,7 @@ fn silence(case: &Case<'_>, stream: &WatchStream, findings: &mut Findings<'_>) {
     let calm = ns(case.options.calm_after);
     if case.timeline.is_calm(last.saturating_sub(calm), ended.at) {
         let description = Description::new(format!(
-            "a watch received nothing from {} until its client gave up at {}, without faults",
+            "a watch received nothing from {} until its client gave up at {} (no faults)",
             time(last),
             time(ended.at)
         ));
@@ -130,7 +130,7 @@ fn too_old(case: &Case<'_>, stream: &WatchStream, max_age: u64, findings: &mut F
         let since = first.get_or_insert(step).at;
         if step.at > since + ns(case.options.watch_end_max) {
             let description = Description::new(format!(
-                "a watch with a max_age of {} received steps of an older view from {} to {}",
+                "a watch with a max_age of {} kept receiving steps that exceeded it from {} to {}",
                 time(max_age),
                 time(since),
                 time(step.at)

@@ -69,7 +69,7 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
     let mut findings = Findings::new(history);
     let replay = LogReplay::of(history, ReplayOptions::default());
     if replay.log_records == 0 {
-        let story = Description::new("the history contains no log of any node to check it against");
+        let story = Description::new("can't check the history: it contains no node logs");
         findings.add_violation("I1", story);
         return findings.report(Coverage::default());
     }
@@ -78,7 +78,7 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
         findings.add_violation(flaw.checker, Description::new(flaw.description.clone()));
     }
     if !replay.is_complete {
-        findings.note("log records are missing, so nothing else was checked".to_owned());
+        findings.note("log entries are missing, so nothing else was checked".to_owned());
         return findings.report(Coverage::default());
     }
     let matches = Matches::of(history, &replay);
@@ -108,7 +108,7 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
         findings.note(note.clone());
     }
     if history.cut_short {
-        findings.note("the history was cut short: it lacks the calls that were in progress at its end".to_owned());
+        findings.note("the history is truncated: calls that were still in flight are missing".to_owned());
     }
     findings.report(coverage)
 }

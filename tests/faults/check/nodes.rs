@@ -63,7 +63,7 @@ fn check_progress(case: &Case<'_>, life: &[&Sample], sample: &Sample, findings: 
         Some(kept) if sample.revision < kept.revision => ("revision", kept),
         _ => return,
     };
-    let story = Description::new(format!("the {falls} of {} went back", sample.node));
+    let story = Description::new(format!("the {falls} of {} decreased", sample.node));
     let story = story.line(line(earlier)).line(line(sample));
     findings.add_violation("R1", story);
 }
@@ -108,7 +108,7 @@ fn check_catch_up(case: &Case<'_>, sample: &Sample, findings: &mut Findings<'_>)
         && case.witness.revision_at(shown) > sample.revision
     {
         let story = Description::new(format!(
-            "{} is at revision {}, but revision {} had been observed before {}, without faults",
+            "{} is at revision {}, but revision {} had been observed before {} (no faults)",
             sample.node,
             sample.revision,
             case.witness.revision_at(shown),
@@ -131,7 +131,7 @@ fn hashes(case: &Case<'_>, findings: &mut Findings<'_>) {
                 .iter()
                 .filter(|it| it.applied_index == asked.applied_index);
             let story = Description::new(format!(
-                "{} has the wrong content at index {}: according to the log, its hash is {expected}",
+                "{} has the wrong state hash at index {}: expected {expected}",
                 asked.node, asked.applied_index
             ));
             let story = others.fold(story, |story, other| {
@@ -160,7 +160,7 @@ fn durable(case: &Case<'_>, findings: &mut Findings<'_>) {
                 time(fact.at)
             ));
             let story = synced.iter().fold(story, |story, (node, (at, index))| {
-                story.line(format!("{node} had synced up to index {index} since {}", time(*at)))
+                story.line(format!("{node} had synced up to index {index} as of {}", time(*at)))
             });
             findings.add_violation("D2", story);
         }

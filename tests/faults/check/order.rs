@@ -202,13 +202,13 @@ impl Sweep<'_, '_, '_> {
         };
         let headline = match by {
             ObservedBy::Write(_) => {
-                "a write precedes another one in the log that had been acknowledged before it was sent"
+                "a write was sent after another write was acknowledged, but precedes it in the log"
             }
             ObservedBy::Read(_) | ObservedBy::Stale(_) => {
                 "a read returned the effect of a write before the write was sent"
             }
             ObservedBy::Renewal(_) => {
-                "the response to a renewal contains the revision of a write before the write was sent"
+                "a renewal returned the revision of a write before the write was sent"
             }
             ObservedBy::Watch(..) => "a watch delivered the effect of a write before the write was sent",
         };
@@ -257,7 +257,7 @@ impl Sweep<'_, '_, '_> {
         let place = self.witness.first_at(revision);
         if place.is_none() {
             let story = Description::new(format!(
-                "a client received revision {revision}, but the log ends at revision {}: it was lost",
+                "data loss: a client received revision {revision}, but the log ends at revision {}",
                 self.witness.last_revision()
             ));
             self.findings.add_violation("D1", tell(story));
@@ -311,7 +311,7 @@ impl Sweep<'_, '_, '_> {
             }
             None => {
                 let story = Description::new(format!(
-                    "{key} was not found, but it exists from revision {revision} on, which had been observed before the \
+                    "{key} was not found, but has existed since revision {revision}, which was observed before the \
                      call was sent"
                 ));
                 self.findings
@@ -334,7 +334,7 @@ impl Sweep<'_, '_, '_> {
         let places = self.renewed_at(revision, &confirmed);
         let Some(last) = places.last().copied() else {
             let story = Description::new(format!(
-                "a renewal was answered at revision {revision}, but the log has no such renewal there: it was not \
+                "a renewal completed at revision {revision}, but the log has no matching renewal: it was not \
                  committed, or its lease had ended"
             ));
             let story = confirmed
@@ -349,7 +349,7 @@ impl Sweep<'_, '_, '_> {
             .iter()
             .find(|place| floor.is_none_or(|(floor, _)| **place > floor));
         if let (None, Some((floor, by))) = (late_enough, floor) {
-            let story = Description::new("the response to a renewal is older than what had been observed before it");
+            let story = Description::new("a renewal response predates state observed before the request was sent");
             let story = story
                 .call(&self.history.calls[number])
                 .event(self.witness, last)

@@ -65,14 +65,14 @@ pub(super) fn wrong(
     live_records: &LiveRecords<'_>,
 ) -> Option<String> {
     let Reply::Read { rows, partial, .. } = response else {
-        return Some("the response is of another type".to_owned());
+        return Some("unexpected response type".to_owned());
     };
     let expected = expected(replay, revision, of, live_records);
     if let Some((line, row)) = expected.iter().zip(rows).find(|(line, row)| !line.is(row)) {
-        return Some(format!("it contains {row:?} instead of {line:?}"));
+        return Some(format!("expected {line:?}, got {row:?}"));
     }
     match (expected.get(rows.len()), rows.get(expected.len())) {
-        (Some(line), _) if !partial => Some(format!("it lacks {line:?}")),
+        (Some(line), _) if !partial => Some(format!("{line:?} is missing")),
         (_, Some(row)) => Some(format!("it contains {row:?}, which did not exist")),
         _ => None,
     }

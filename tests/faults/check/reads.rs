@@ -245,13 +245,13 @@ fn get(case: &Case<'_>, call: &Call, key: &Key, findings: &mut Findings<'_>) {
         (Some(record), Some(shown)) if same(record, shown) => return,
         (Some(record), Some(shown)) => (
             violated_invariant(case.witness, record, revision, call),
-            format!("it should be {:?}", shown.record),
+            format!("expected {:?}", shown.record),
         ),
         (Some(record), None) => (
             violated_invariant(case.witness, record, revision, call),
             "it did not exist".to_owned(),
         ),
-        (None, Some(shown)) => (invariant_of(call), format!("it should be {:?}", shown.record)),
+        (None, Some(shown)) => (invariant_of(call), format!("expected {:?}", shown.record)),
     };
     let story = Description::new(format!("wrong read of {key} at revision {revision}: {problem}")).call(call);
     findings.add_violation(checker, add_last_change(case, key, revision, story));
@@ -383,7 +383,7 @@ fn check_age(case: &Case<'_>, call: &Call, revision: i64, age: u64, findings: &m
         && shown > case.witness.last_at(revision)
     {
         let story = Description::new(format!(
-            "a stale read is at most {age} ns old, but revision {} had been observed before that",
+            "a stale read claims to be at most {age} ns old, but is missing revision {}, which is older",
             case.witness.revision_at(shown)
         ));
         findings.add_violation("I6", story.call(call).event(case.witness, shown));

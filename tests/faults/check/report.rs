@@ -77,7 +77,7 @@ impl fmt::Display for Report {
             0 => f.write_str("\nno violation"),
             violated => write!(
                 f,
-                "\n\n{violated} violations, of which {} are described",
+                "\n\n{violated} violations ({} shown)",
                 self.violations.len()
             ),
         }

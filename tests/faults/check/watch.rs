@@ -120,7 +120,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         }
         for (key, pending) in &self.pending {
             let story = Description::new(format!(
-                "the change of {key} at revision {} was never delivered, although the watch reported a later position",
+                "the change to {key} at revision {} was never delivered, although the watch reported a later position",
                 pending.revision
             ));
             let story = story.step(self.stream, &self.stream.steps[pending.step]);
@@ -170,7 +170,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         if let Some(position) = self.position {
             if step.revision < position {
                 let checker = if self.resumes { "W12" } else { "W7" };
-                let problem = format!("progress went back from {position} to {}", step.revision);
+                let problem = format!("progress moved backwards from {position} to {}", step.revision);
                 return self.add_violation(checker, step, problem, findings);
             }
             let missing = if self.resumes { "W6" } else { "W7" };
@@ -268,7 +268,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         if late.is_some() {
             self.pending.remove(key);
         }
-        let problem = format!("the change of {key} at revision {revision} {problem}: the position was {position}");
+        let problem = format!("the change to {key} at revision {revision} {problem}: the position was {position}");
         let story = self.add_event(revision, Description::new(problem).step(self.stream, step));
         findings.add_violation(checker, story);
         ChangeStatus::Old
@@ -307,7 +307,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         let is_difference = change.revision == step.revision && record.mod_revision < step.revision;
         if change.revision != record.mod_revision && !is_difference {
             let problem = format!(
-                "the change of {key} at revision {} was delivered with revision {}",
+                "the change to {key} at revision {} was delivered with revision {}",
                 record.mod_revision, change.revision
             );
             return Some(("W13", problem));
@@ -341,7 +341,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         (told.is_some() && told != reason).then(|| {
             (
                 "W13",
-                format!("{key} was removed at revision {revision} with the reason {reason:?}"),
+                format!("wrong removal reason for {key} at revision {revision}: expected {reason:?}"),
             )
         })
     }

@@ -53,7 +53,7 @@ fn answered(case: &Case<'_>, contents: &WriteIdentity, group: &Group<'_>, findin
         } else if is_done && group.commands.iter().any(|place| is_fenced(case, *place)) {
             ("N2", "a write with an outdated incarnation was acknowledged")
         } else {
-            ("I2", "the response to a write differs from that in the log")
+            ("I2", "the response to a write does not match the log")
         };
         let story = Description::new(headline).call(attempt.call);
         findings.add_violation(checker, add_commands(case, group, story));
@@ -61,7 +61,7 @@ fn answered(case: &Case<'_>, contents: &WriteIdentity, group: &Group<'_>, findin
     for ((_, commands), answers) in from_one {
         if answers > commands && !share_outcome && !group.may_hide_retries() {
             let story = Description::new(format!(
-                "{answers} attempts received the same response, but the log has only {commands} commands with it"
+                "{answers} attempts received the same response, but the log has only {commands} matching commands"
             ));
             let story = group
                 .attempts

@@ -55,7 +55,7 @@ pub enum HistoryError {
         source: serde_json::Error,
     },
     /// The `run` event is missing, duplicated or not first.
-    #[error("invalid history: expected one `run`, as its first event")]
+    #[error("invalid history: expected exactly one `run` event, at the start")]
     Run,
 }
 

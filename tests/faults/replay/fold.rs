@@ -64,7 +64,7 @@ pub(super) fn fold(log: &[&NodeLog], asked: &BTreeSet<u64>, options: ReplayOptio
             match decode::entry(entry) {
                 Ok(entry) => fold.entry(record, &entry),
                 Err(problem) => {
-                    let story = format!("{}: can't decode log record {}: {problem}", record.node, record.index);
+                    let story = format!("{}: can't decode log entry {}: {problem}", record.node, record.index);
                     fold.witness.flaw("I1", story);
                     return;
                 }
@@ -112,7 +112,7 @@ impl Fold<'_> {
         }
         if cursor.revision != cursor.record_revision || !cursor.changes.is_empty() {
             let story = format!(
-                "record {}: the registry is at revision {}, but leases and commands lead to {}; nothing explains the \
+                "entry {}: the registry is at revision {}, but leases and commands lead to {}; nothing explains the \
                  changes at {:?}",
                 record.index,
                 cursor.record_revision,
@@ -132,7 +132,7 @@ impl Fold<'_> {
         let Some(naive) = &mut self.naive else { return };
         if naive_steps > self.naive_steps_left {
             self.witness.notes.push(format!(
-                "the naive model stopped before record {index} because it reached its limit"
+                "the naive model stopped before entry {index} because it reached its limit"
             ));
             self.naive = None;
             return;
@@ -141,7 +141,7 @@ impl Fold<'_> {
         let expected = naive.apply(entry);
         if expected != without_problems(applied) {
             let story = format!(
-                "the registry and the naive model disagree about record {index}:\n  registry: {applied:?}\n  naive: \
+                "the registry and the naive model disagree about entry {index}:\n  registry: {applied:?}\n  naive: \
                  {expected:?}"
             );
             self.witness.flaw("I1", story);
@@ -163,7 +163,7 @@ impl Fold<'_> {
             }
             if known.is_some() != matches!(renewal, RenewalOutcome::Renewed { .. }) {
                 let story = format!(
-                    "record {}: the renewal of lease {id} returned {renewal:?}, but the lease should{} exist",
+                    "entry {}: the renewal of lease {id} returned {renewal:?}, but the lease should{} exist",
                     cursor.index,
                     if known.is_some() { "" } else { " not" },
                 );
@@ -192,7 +192,7 @@ impl Fold<'_> {
         });
         if held != gone {
             let story = format!(
-                "record {}: lease {id} ended at revision {revision} and held {held:?}, but {gone:?} were removed",
+                "entry {}: lease {id} ended at revision {revision} and held {held:?}, but {gone:?} were removed",
                 cursor.index
             );
             self.witness.flaw("L4", story);
@@ -282,7 +282,7 @@ impl Fold<'_> {
         let expected = cursor.revision + i64::from(moved);
         if revision != expected {
             let story = format!(
-                "record {}: {request:?} led to revision {revision} instead of {expected}",
+                "entry {}: {request:?} led to revision {revision} instead of {expected}",
                 cursor.index
             );
             self.witness.flaw("I1", story);
@@ -328,7 +328,7 @@ impl Fold<'_> {
         }
         if let Some(to) = to {
             if self.leases.is_own(to) && self.leases.held(to) > 0 && from != to {
-                let story = format!("own lease {to} holds a second instance, {key}");
+                let story = format!("dedicated lease {to} holds a second instance, {key}");
                 self.witness.flaw("L5", story);
             }
             self.leases.attach(to, key);

@@ -16,7 +16,7 @@ pub(super) fn join<'a>(logs: &'a [NodeLog], flaws: &mut Vec<Flaw>) -> (Vec<&'a N
         let known = log.entry(record.index).or_insert(record);
         if known.term != record.term || known.payload != record.payload {
             flaws.push(flaw(format!(
-                "nodes {} and {} committed different records at index {}:\n  {}: {}\n  {}: {}",
+                "nodes {} and {} committed different entries at index {}:\n  {}: {}\n  {}: {}",
                 known.node,
                 record.node,
                 record.index,
@@ -30,7 +30,7 @@ pub(super) fn join<'a>(logs: &'a [NodeLog], flaws: &mut Vec<Flaw>) -> (Vec<&'a N
     let log: Vec<&NodeLog> = log.into_values().collect();
     if let Some(first) = log.first().filter(|first| first.index > 1) {
         flaws.push(flaw(format!(
-            "the beginning of the log is missing on all nodes: the first record has index {}",
+            "the beginning of the log is missing on all nodes: the first entry has index {}",
             first.index
         )));
         is_complete = false;
@@ -38,7 +38,7 @@ pub(super) fn join<'a>(logs: &'a [NodeLog], flaws: &mut Vec<Flaw>) -> (Vec<&'a N
     for pair in log.windows(2) {
         let (one, next) = (pair[0], pair[1]);
         if next.index != one.index + 1 {
-            let story = format!("no node has the records between {} and {}", one.index, next.index);
+            let story = format!("no node has the entries between {} and {}", one.index, next.index);
             flaws.push(flaw(story));
             is_complete = false;
         }

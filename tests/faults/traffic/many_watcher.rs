@@ -94,7 +94,7 @@ fn create(
         request: Some(NodeResult::Create(create)),
     };
     if requests.try_send(request).is_err() {
-        open.end("the queue of requests is full");
+        open.end("the request queue is full");
         return;
     }
     let gathered = StepAssembler::default();
@@ -150,7 +150,7 @@ async fn open_stream(
     let opening = registry.watch_many(ReceiverStream::new(outgoing));
     match tokio::time::timeout(SILENCE_MAX, opening).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_elapsed) => Err(Status::deadline_exceeded("the stream was not opened in time")),
+        Err(_elapsed) => Err(Status::deadline_exceeded("timed out opening the stream")),
     }
 }
 

@@ -164,7 +164,7 @@ async fn open(
     let opening = leases.keep_alive(ReceiverStream::new(outgoing));
     match tokio::time::timeout(SILENCE_MAX, opening).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_elapsed) => Err(Status::deadline_exceeded("the stream was not opened in time")),
+        Err(_elapsed) => Err(Status::deadline_exceeded("timed out opening the stream")),
     }
 }
 

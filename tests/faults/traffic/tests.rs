@@ -27,7 +27,7 @@ const OCCURRENCE_TIMEOUT: Duration = Duration::from_secs(150);
 const CALLS: [&str; 27] = [
     "register: done record",
     "register: rejected FENCED",
-    "register: again",
+    "register: retried",
     "register expected: rejected REVISION_MISMATCH",
     "batch: done changed true",
     "update: done record",
@@ -158,7 +158,7 @@ fn occurred(history: &History) -> BTreeMap<String, usize> {
         };
         count(format!("{request}: {answer}"));
         if call.attempt > 0 {
-            count(format!("{request}: again"));
+            count(format!("{request}: retried"));
         }
     }
     for watch in &history.watches {

@@ -199,6 +199,6 @@ async fn open_stream(session: &mut Session, wanted: &WatchSpec) -> Result<Stream
     let opening = registry.watch(wanted.to_wire(&session.cluster_id));
     match tokio::time::timeout(SILENCE_MAX + Duration::from_secs(1), opening).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
-        Err(_elapsed) => Err(Status::deadline_exceeded("the watch was not opened in time")),
+        Err(_elapsed) => Err(Status::deadline_exceeded("timed out opening the watch")),
     }
 }

@@ -30,7 +30,7 @@ const BREAKS: &[Break] = &[
         may_hide: false,
     },
     Break {
-        name: "a change comes twice",
+        name: "a change is delivered twice",
         caught_by: &["W2", "W3"],
         apply: repeat_change,
         may_hide: false,
@@ -42,13 +42,13 @@ const BREAKS: &[Break] = &[
         may_hide: false,
     },
     Break {
-        name: "a change has another incarnation",
+        name: "a change has the wrong incarnation",
         caught_by: &["W13"],
         apply: other_life,
         may_hide: false,
     },
     Break {
-        name: "a list lacks a record",
+        name: "a list is missing a record",
         caught_by: &["I4a", "I6"],
         apply: lacking,
         may_hide: false,
@@ -104,7 +104,7 @@ const BREAKS: &[Break] = &[
         may_hide: true,
     },
     Break {
-        name: "an overview lacks its last row",
+        name: "an overview is missing its last row",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| overview(history, rng, |rows| rows.pop().is_some()),
         may_hide: false,
@@ -122,7 +122,7 @@ const BREAKS: &[Break] = &[
         may_hide: false,
     },
     Break {
-        name: "a write that certainly failed is in the log",
+        name: "a write that definitely failed is in the log",
         caught_by: &["I2"],
         apply: failed_and_done,
         may_hide: false,
@@ -140,7 +140,7 @@ const BREAKS: &[Break] = &[
         may_hide: false,
     },
     Break {
-        name: "the response to a write has another revision",
+        name: "the response to a write has the wrong revision",
         caught_by: &["I2", "I3", "I4c", "I6", "R1", "W9"],
         apply: other_revision,
         may_hide: false,
@@ -152,13 +152,13 @@ const BREAKS: &[Break] = &[
         may_hide: false,
     },
     Break {
-        name: "two nodes committed different records",
+        name: "two nodes committed different entries",
         caught_by: &["I1"],
         apply: disagree,
         may_hide: false,
     },
     Break {
-        name: "no node has one of the log records",
+        name: "a log entry is missing on all nodes",
         caught_by: &["I1"],
         apply: hole,
         may_hide: false,
@@ -240,7 +240,7 @@ fn broken_histories_are_rejected() {
         assert!(hidden * 4 <= broken, "{}: {hidden} of {broken} were accepted", way.name);
         assert!(
             broken > SEEDS / 4,
-            "{}: only {broken} of {SEEDS} histories had anything to break",
+            "{}: only {broken} of {SEEDS} histories could be mutated",
             way.name
         );
     }

@@ -78,10 +78,10 @@ struct Generator {
 /// Returns a correct history. The same arguments always return the same history.
 pub(super) fn generate(seed: u64, turns: usize) -> History {
     let run = Run {
-        harness: "made".into(),
+        harness: "generated".into(),
         seed,
         nodes: 3,
-        replay: format!("made({seed}, {turns})"),
+        replay: format!("generate({seed}, {turns})"),
     };
     let mut made = Generator {
         rng: StdRng::seed_from_u64(seed),

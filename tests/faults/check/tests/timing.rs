@@ -201,7 +201,7 @@ fn killed_node_may_lack_only_the_last_moment() {
         assert_eq!(
             rejecting_checkers(&history),
             expected,
-            "{kind} after {before} ns, back at {back}"
+            "{kind} after {before} ns, restarted at revision offset {back}"
         );
     }
 }
@@ -224,7 +224,7 @@ fn second_of_two_kills_is_checked() {
             sample(end + 1_900 * MS, 1, 2),
             sample(end + 2_300 * MS, 2, back),
         ];
-        assert_eq!(rejecting_checkers(&history), expected, "back at {back}");
+        assert_eq!(rejecting_checkers(&history), expected, "restarted at revision offset {back}");
     }
 }
 

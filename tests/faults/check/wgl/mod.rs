@@ -48,7 +48,7 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     for window in calls.chunks(case.options.wgl_window.max(1)) {
         findings.count_checked("I5", window.len());
         let (from, to) = (window[0].hint, window[window.len() - 1].hint);
-        let what = format!("a window over the whole state, from position {from} to {to} of the log,");
+        let what = format!("the whole-state window at log positions {from} to {to}");
         if !judge(case, &what, &state, window, until, findings) {
             return;
         }
@@ -78,7 +78,7 @@ fn judge(
         Verdict::GaveUp { placed } => {
             let limit: Duration = case.options.wgl_time_max;
             let story = Description::new(format!(
-                "the search of {what} gave up after {} s, with {placed} of {} calls placed: use smaller windows",
+                "the search of {what} timed out after {} s with {placed} of {} calls ordered; use smaller windows",
                 limit.as_secs(),
                 calls.len()
             ));
