@@ -43,9 +43,9 @@ impl Description {
 
     /// Adds the log event at `position`.
     #[must_use]
-    pub fn event(mut self, witness: &LogReplay, position: Position) -> Self {
+    pub fn event(mut self, replay: &LogReplay, position: Position) -> Self {
         if position > 0 {
-            self.notes.push(event_line(witness, position));
+            self.notes.push(event_line(replay, position));
         }
         self
     }
@@ -136,23 +136,27 @@ fn step_line(stream: &WatchStream, step: &Step) -> String {
     )
 }
 
-fn event_line(witness: &LogReplay, position: Position) -> String {
-    let event = witness.event(position);
-    let what = match &event.what {
+fn event_line(replay: &LogReplay, position: Position) -> String {
+    let event = replay.event(position);
+    let summary = match &event.kind {
         EventKind::Renewals(renewals) => format!("{} renewals", renewals.len()),
         EventKind::Expired(lease) => format!("lease {lease} expires"),
         EventKind::Command {
             request,
             reply,
-            repeats,
+            duplicate_of,
             ..
         } => {
-            let again = if repeats.is_some() { "deduplicated retry of " } else { "" };
-            format!("{again}{request:?} => {:?}", reply.result)
+            let retry_prefix = if duplicate_of.is_some() {
+                "deduplicated retry of "
+            } else {
+                ""
+            };
+            format!("{retry_prefix}{request:?} => {:?}", reply.result)
         }
     };
     format!(
-        "log: index {} (term {}), revision {}, lease time {}: {what}",
+        "log: index {} (term {}), revision {}, lease time {}: {summary}",
         event.index,
         event.term,
         event.revision,

@@ -42,7 +42,7 @@ impl Recorder {
     /// from inside the paused runtime.
     #[must_use]
     pub fn new(run: Run) -> Self {
-        Self::with_clock(run, since(Instant::now()))
+        Self::with_clock(run, clock_since(Instant::now()))
     }
 
     /// Creates a recorder with a custom clock. Simulations need this because each simulated host has its own tokio
@@ -62,7 +62,7 @@ impl Recorder {
         Ok(Self::with_sink(
             History::new(run),
             Some(file),
-            Box::new(since(Instant::now())),
+            Box::new(clock_since(Instant::now())),
         ))
     }
 
@@ -106,8 +106,8 @@ impl Recorder {
     }
 
     /// Calls a function with the history so far. Harnesses use it to print their progress.
-    pub fn with_history<T>(&self, look: impl FnOnce(&History) -> T) -> T {
-        look(&self.sink().history)
+    pub fn with_history<T>(&self, inspect: impl FnOnce(&History) -> T) -> T {
+        inspect(&self.sink().history)
     }
 
     /// Flushes the file and returns the history. Any events that other clones record afterwards are dropped.
@@ -134,8 +134,8 @@ impl Recorder {
     }
 }
 
-fn since(began: Instant) -> impl Fn() -> Option<RunNanos> + Send + Sync + 'static {
-    move || u64::try_from(began.elapsed().as_nanos()).ok()
+fn clock_since(start: Instant) -> impl Fn() -> Option<RunNanos> + Send + Sync + 'static {
+    move || u64::try_from(start.elapsed().as_nanos()).ok()
 }
 
 #[cfg(test)]
@@ -172,8 +172,8 @@ mod tests {
 
     #[test]
     fn events_are_in_file_and_memory() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("history.jsonl");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("history.jsonl");
         let recorder = Recorder::to_file(run(), &path).unwrap();
         for _ in 0..3 {
             recorder.record(grant(&recorder));
@@ -189,8 +189,8 @@ mod tests {
     fn recorder_clock_never_goes_back() {
         let times = Mutex::new(vec![Some(7), None, Some(3), Some(5)]);
         let recorder = Recorder::with_clock(run(), move || times.lock().unwrap().pop().flatten());
-        let told: Vec<RunNanos> = (0..4).map(|_| recorder.now()).collect();
-        assert_eq!(told, [5, 5, 5, 7]);
+        let timestamps: Vec<RunNanos> = (0..4).map(|_| recorder.now()).collect();
+        assert_eq!(timestamps, [5, 5, 5, 7]);
     }
 
     #[tokio::test(start_paused = true)]

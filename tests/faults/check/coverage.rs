@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Case, Findings, timeline::SNAPSHOT_INSTALLED};
+use super::{CheckInput, Findings, timeline::SNAPSHOT_INSTALLED};
 use crate::{
     description::Description,
     history::{Answer, Start},
@@ -60,24 +60,31 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    pub(super) fn of(case: &Case<'_>) -> Self {
+    pub(super) fn of(input: &CheckInput<'_>) -> Self {
         let mut coverage = Self {
-            faults: case.history.faults.len(),
-            leader_changes: case.witness.terms.len().saturating_sub(1),
+            faults: input.history.faults.len(),
+            leader_changes: input.replay.terms.len().saturating_sub(1),
             ..Self::default()
         };
-        coverage.count_calls(case);
-        for fault in &case.history.faults {
+        coverage.count_calls(input);
+        for fault in &input.history.faults {
             coverage.leader_hit += usize::from(fault.hit_leader);
             coverage.majority_lost += usize::from(!fault.majority_left);
             coverage.snapshots_installed += usize::from(fault.kind == SNAPSHOT_INSTALLED);
         }
-        let expired = |event: &&crate::replay::Event| matches!(event.what, EventKind::Expired(_));
-        coverage.expiries = case.witness.events.iter().filter(expired).count();
-        let repeated =
-            |event: &&crate::replay::Event| matches!(event.what, EventKind::Command { repeats: Some(_), .. });
-        coverage.repeated = case.witness.events.iter().filter(repeated).count();
-        for stream in &case.history.watches {
+        let expired = |event: &&crate::replay::Event| matches!(event.kind, EventKind::Expired(_));
+        coverage.expiries = input.replay.events.iter().filter(expired).count();
+        let repeated = |event: &&crate::replay::Event| {
+            matches!(
+                event.kind,
+                EventKind::Command {
+                    duplicate_of: Some(_),
+                    ..
+                }
+            )
+        };
+        coverage.repeated = input.replay.events.iter().filter(repeated).count();
+        for stream in &input.history.watches {
             coverage.watches += 1;
             coverage.resumes += usize::from(matches!(stream.start, Start::After(_)) && !stream.steps.is_empty());
             for step in &stream.steps {
@@ -89,23 +96,23 @@ impl Coverage {
         coverage
     }
 
-    fn count_calls(&mut self, case: &Case<'_>) {
-        for call in &case.history.calls {
+    fn count_calls(&mut self, input: &CheckInput<'_>) {
+        for call in &input.history.calls {
             self.calls += 1;
             match call.answer {
                 Answer::Done { .. } | Answer::Rejected { .. } => {
                     self.done += 1;
-                    let faulty = !case.timeline.is_calm(call.sent, call.ended);
+                    let faulty = !input.timeline.is_fault_free(call.sent, call.ended);
                     self.done_during_faults += usize::from(faulty);
                 }
                 Answer::Failed { .. } => self.failed += 1,
                 Answer::Unknown { .. } => self.unknown += 1,
             }
         }
-        for group in case.matches.groups.values() {
+        for group in input.matches.groups.values() {
             let unknown = |call: &Answer| matches!(call, Answer::Unknown { .. });
-            let all = group.attempts.iter().all(|it| unknown(&it.call.answer));
-            if all && !group.attempts.is_empty() {
+            let all_unknown = group.attempts.iter().all(|it| unknown(&it.call.answer));
+            if all_unknown && !group.attempts.is_empty() {
                 self.unknown_found += usize::from(!group.commands.is_empty());
                 self.unknown_not_found += usize::from(group.commands.is_empty());
             }
@@ -150,8 +157,11 @@ impl Coverage {
                 "no snapshot was installed".to_owned(),
             ),
         ];
-        for (_, what) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
-            findings.add_violation("coverage", Description::new(format!("insufficient coverage: {what}")));
+        for (_, problem) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
+            findings.add_violation(
+                "coverage",
+                Description::new(format!("insufficient coverage: {problem}")),
+            );
         }
     }
 }

@@ -8,7 +8,7 @@
 
 use roster::registry::RemoveReason;
 
-use super::{Case, Findings};
+use super::{CheckInput, Findings};
 use crate::{
     description::Description,
     replay::{ExpectedRecord, Position},
@@ -19,17 +19,17 @@ const FENCES_MAX: usize = 100_000;
 
 /// The incarnations of one instance so far.
 #[derive(Default)]
-struct Lives {
+struct Incarnations {
     newest: i64,
     /// The most recently deregistered incarnation, and the log position of its removal.
-    over: Option<(i64, Position)>,
+    deregistered: Option<(i64, Position)>,
 }
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
-    let mut lives: std::collections::HashMap<&str, Lives> = std::collections::HashMap::new();
-    let last_clock = case.witness.events.last().map_or(0, |event| event.clock_ns);
-    let removed = case
-        .witness
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    let mut by_key: std::collections::HashMap<&str, Incarnations> = std::collections::HashMap::new();
+    let last_clock = input.replay.events.last().map_or(0, |event| event.clock_ns);
+    let removed = input
+        .replay
         .events
         .iter()
         .flat_map(|event| &event.changes)
@@ -38,18 +38,18 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
         findings.note("N1 and N3 were not checked in the log: fences may have expired".into());
         return;
     }
-    for (at, event) in case.witness.events.iter().enumerate() {
+    for (index, event) in input.replay.events.iter().enumerate() {
         for change in &event.changes {
-            let known = lives.entry(&change.key).or_default();
+            let incarnations = by_key.entry(&change.key).or_default();
             match &change.after {
-                Some(shown) => {
+                Some(stored) => {
                     findings.count_checked("N1", 1);
                     findings.count_checked("N3", 1);
-                    put(case, at + 1, shown, known, findings);
+                    check_put(input, index + 1, stored, incarnations, findings);
                 }
                 None if change.reason == Some(RemoveReason::Deregistered) => {
-                    let over = change.before.as_ref().map_or(0, |before| before.record.incarnation);
-                    known.over = Some((over, at + 1));
+                    let deregistered = change.before.as_ref().map_or(0, |before| before.record.incarnation);
+                    incarnations.deregistered = Some((deregistered, index + 1));
                 }
                 None => {}
             }
@@ -57,14 +57,33 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-fn put(case: &Case<'_>, place: Position, shown: &ExpectedRecord, known: &mut Lives, findings: &mut Findings<'_>) {
-    let (key, life) = (&shown.record.key, shown.record.incarnation);
-    if let Some((over, ended)) = known.over.filter(|(over, _)| *over > 0 && life == *over) {
-        let story = Description::new(format!("incarnation {over} of {key} reappeared after a Deregister"));
-        findings.add_violation("N1", story.event(case.witness, ended).event(case.witness, place));
-    } else if life < known.newest {
-        let story = Description::new(format!("incarnation {life} of {key} follows newer incarnation {}", known.newest));
-        findings.add_violation("N3", story.event(case.witness, place));
+fn check_put(
+    input: &CheckInput<'_>,
+    position: Position,
+    stored: &ExpectedRecord,
+    incarnations: &mut Incarnations,
+    findings: &mut Findings<'_>,
+) {
+    let (key, incarnation) = (&stored.record.key, stored.record.incarnation);
+    if let Some((deregistered, removed_at)) = incarnations
+        .deregistered
+        .filter(|(deregistered, _)| *deregistered > 0 && incarnation == *deregistered)
+    {
+        let description = Description::new(format!(
+            "incarnation {deregistered} of {key} reappeared after a Deregister"
+        ));
+        findings.add_violation(
+            "N1",
+            description
+                .event(input.replay, removed_at)
+                .event(input.replay, position),
+        );
+    } else if incarnation < incarnations.newest {
+        let description = Description::new(format!(
+            "incarnation {incarnation} of {key} follows newer incarnation {}",
+            incarnations.newest
+        ));
+        findings.add_violation("N3", description.event(input.replay, position));
     }
-    known.newest = known.newest.max(life);
+    incarnations.newest = incarnations.newest.max(incarnation);
 }

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::{Case, Findings, options::ns};
+use super::{CheckInput, Findings, options::ns};
 use crate::{
     description::{Description, time},
     history::{Answer, Call, ClientImpact, Fault, RunNanos},
@@ -16,26 +16,26 @@ use crate::{
 };
 
 /// The server's cap on waiting for a quorum, regardless of the caller's deadline.
-const CALL_MAX: Duration = Duration::from_secs(5);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node converts deadlines to the leader's clock using a reading that may be this old. A clock fault can therefore
 /// affect deadlines for this long after it is healed.
-const CLOCK_READING_MAX: Duration = Duration::from_secs(2);
+const CLOCK_READING_MAX_AGE: Duration = Duration::from_secs(2);
 /// Faults that affect the clocks used for deadlines.
-const CLOCKS: [&str; 3] = ["clock_rate", "clock_still", "clock_leap"];
+const CLOCK_FAULTS: [&str; 3] = ["clock_rate", "clock_still", "clock_leap"];
 /// Node faults that delay client requests. Kills aren't listed, because they drop requests rather than delay them.
-const DELAYS_REQUESTS: [&str; 2] = ["pause", "no_files"];
+const DELAYING_FAULTS: [&str; 2] = ["pause", "no_files"];
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
-    let earliest = earliest_proposals(case);
-    for group in case.matches.groups.values() {
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    let earliest = earliest_proposals(input);
+    for group in input.matches.groups.values() {
         let is_recorded = |it: &Attempt<'_>| it.call.node.is_some() && it.call.deadline_ns > 0;
         if group.attempts.is_empty() || !group.attempts.iter().all(is_recorded) {
             continue;
         }
         let attempts = group.attempts.iter();
-        let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal(case, it.call)).collect();
-        let not_judged = latest.iter().filter(|latest| **latest == RunNanos::MAX).count();
-        findings.count_checked("I7", group.commands.len().saturating_sub(not_judged));
+        let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal(input, it.call)).collect();
+        let unchecked = latest.iter().filter(|latest| **latest == RunNanos::MAX).count();
+        findings.count_checked("I7", group.commands.len().saturating_sub(unchecked));
         // For every n, the last n commands must come from n distinct attempts. So at least n attempts must still have
         // been within their deadline when the first of those commands was proposed.
         let late = (1..).zip(group.commands.iter().rev()).find(|(needed, position)| {
@@ -43,7 +43,7 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
             in_time.count() < *needed
         });
         if let Some((_, position)) = late {
-            report_late_attempt(case, group, *position, earliest[*position], findings);
+            report_late_attempt(input, group, *position, earliest[*position], findings);
         }
     }
 }
@@ -57,12 +57,12 @@ struct EarliestProposal {
 }
 
 /// Returns a lower bound on the proposal time for each log position.
-fn earliest_proposals(case: &Case<'_>) -> Vec<EarliestProposal> {
-    let mut earliest = vec![EarliestProposal::default(); case.witness.end() + 1];
-    for group in case.matches.groups.values() {
+fn earliest_proposals(input: &CheckInput<'_>) -> Vec<EarliestProposal> {
+    let mut earliest = vec![EarliestProposal::default(); input.replay.end() + 1];
+    for group in input.matches.groups.values() {
         let Some(first) = group.attempts.first() else { continue };
         for position in &group.commands {
-            let attempt = own_attempt(group, *position).unwrap_or(first);
+            let attempt = source_attempt(group, *position).unwrap_or(first);
             earliest[*position] = EarliestProposal {
                 at: attempt.call.sent,
                 call: Some(attempt.at),
@@ -80,50 +80,52 @@ fn earliest_proposals(case: &Case<'_>) -> Vec<EarliestProposal> {
 }
 
 /// Returns the attempt that produced the command at `position`, if the responses identify it unambiguously.
-fn own_attempt<'g, 'h>(group: &'g Group<'h>, position: Position) -> Option<&'g Attempt<'h>> {
-    let certain = |it: &&Attempt<'_>| it.call.request_id.is_none() && it.answered_by == [position];
-    let mut own = group.attempts.iter().filter(certain);
-    own.next().filter(|_| own.next().is_none() && !group.may_hide_retries())
+fn source_attempt<'g, 'h>(group: &'g Group<'h>, position: Position) -> Option<&'g Attempt<'h>> {
+    let is_source = |it: &&Attempt<'_>| it.call.request_id.is_none() && it.matching_commands == [position];
+    let mut candidates = group.attempts.iter().filter(is_source);
+    candidates
+        .next()
+        .filter(|_| candidates.next().is_none() && !group.may_hide_retries())
 }
 
 /// Returns the latest time an attempt could legitimately have been proposed, or `None` if it definitely wasn't
 /// proposed.
-fn latest_proposal(case: &Case<'_>, call: &Call) -> Option<RunNanos> {
+fn latest_proposal(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos> {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
         reason = "a few seconds"
     )]
-    let allowed = (call.deadline_ns.min(ns(CALL_MAX)) as f64 * (1.0 + case.options.drift)) as u64;
-    let until = call.sent + allowed + ns(case.options.late_slack);
+    let allowed = (call.deadline_ns.min(ns(QUORUM_TIMEOUT)) as f64 * (1.0 + input.options.drift)) as u64;
+    let until = call.sent + allowed + ns(input.options.late_slack);
     match call.answer {
         Answer::Failed { .. } => None,
         // A completed write was proposed before its response arrived.
         Answer::Done { .. } | Answer::Rejected { .. } => Some(call.ended),
-        Answer::Unknown { .. } if may_be_delayed(case, call, until) => Some(RunNanos::MAX),
+        Answer::Unknown { .. } if may_be_delayed(input, call, until) => Some(RunNanos::MAX),
         Answer::Unknown { .. } => Some(until),
     }
 }
 
 /// Returns true if a fault may have delayed a request on its way to the first node, or affected a clock that measures
 /// its deadline.
-fn may_be_delayed(case: &Case<'_>, call: &Call, until: RunNanos) -> bool {
+fn may_be_delayed(input: &CheckInput<'_>, call: &Call, until: RunNanos) -> bool {
     let hits_node = |fault: &Fault| {
         let is_target = fault.nodes.is_empty() || fault.nodes.iter().any(|node| call.node.as_ref() == Some(node));
-        let delays = DELAYS_REQUESTS.iter().any(|kind| fault.kind.starts_with(kind))
+        let delays = DELAYING_FAULTS.iter().any(|kind| fault.kind.starts_with(kind))
             || fault.client_impact != ClientImpact::None;
         is_target && delays
     };
-    let mut faults = case.timeline.faults_within(call.sent, until);
-    let before = call.sent.saturating_sub(ns(CLOCK_READING_MAX));
-    let mut clocks = case.timeline.faults_within(before, until);
+    let mut faults = input.timeline.faults_within(call.sent, until);
+    let before = call.sent.saturating_sub(ns(CLOCK_READING_MAX_AGE));
+    let mut clocks = input.timeline.faults_within(before, until);
     faults.any(|fault| fault.kind.starts_with("client") || hits_node(fault))
-        || clocks.any(|fault| CLOCKS.contains(&fault.kind.as_str()))
+        || clocks.any(|fault| CLOCK_FAULTS.contains(&fault.kind.as_str()))
 }
 
 fn report_late_attempt(
-    case: &Case<'_>,
+    input: &CheckInput<'_>,
     group: &Group<'_>,
     position: Position,
     earliest: EarliestProposal,
@@ -134,7 +136,7 @@ fn report_late_attempt(
         time(earliest.at)
     ));
     let attempts = group.attempts.iter().take(4).map(|it| it.call);
-    let proof = earliest.call.map(|call| &case.history.calls[call]);
+    let proof = earliest.call.map(|call| &input.history.calls[call]);
     let description = attempts.chain(proof).fold(description, Description::call);
     let description = group.attempts.iter().fold(description, |description, it| {
         description.line(format!(
@@ -143,5 +145,5 @@ fn report_late_attempt(
             time(it.call.deadline_ns)
         ))
     });
-    findings.add_violation("I7", description.event(case.witness, position));
+    findings.add_violation("I7", description.event(input.replay, position));
 }

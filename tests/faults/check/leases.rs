@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Case, Findings, options::ns, order::NEVER};
+use super::{CheckInput, Findings, options::ns, order::NEVER};
 use crate::{
     description::{Description, time},
     history::{Answer, HeldPeriod, Hold, RenewOutcome, Reply, Request, RunNanos},
@@ -23,41 +23,45 @@ const LEASE_CLOCKS_AHEAD: [&str; 2] = ["clock_rate", "clock_leap"];
 const LEASE_CLOCKS_BEHIND: [&str; 3] = ["clock_rate", "clock_leap", "clock_still"];
 
 /// An acknowledged renewal: the index of the call, and its position in the log.
-type Acknowledged = (usize, Position);
+type AcknowledgedRenewal = (usize, Position);
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
-    let acknowledged = acknowledged(case);
-    for (id, lease) in case.witness.leases.iter() {
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    let acknowledged = acknowledged(input);
+    for (id, lease) in input.replay.leases.iter() {
         findings.count_checked("L2", 1);
         findings.count_checked("L4", usize::from(lease.end.is_some()));
         findings.count_checked("L5", 1);
         if let Some((end, LeaseEnd::Expired)) = lease.end {
             findings.count_checked("L1", 1);
             let renewals = acknowledged.get(&id).map_or(&[][..], Vec::as_slice);
-            too_early(case, id, lease, end, renewals, findings);
+            check_early_expiry(input, id, lease, end, renewals, findings);
         }
-        too_late(case, id, lease, &acknowledged, findings);
+        check_late_expiry(input, id, lease, &acknowledged, findings);
     }
-    for held in &case.history.held {
+    for period in &input.history.held {
         findings.count_checked("L6", 1);
-        held_for_too_long(case, held, findings);
-        let Some((end, LeaseEnd::Expired)) = case.witness.leases.get(held.lease).and_then(|lease| lease.end) else {
+        check_held_period(input, period, findings);
+        let Some((end, LeaseEnd::Expired)) = input.replay.leases.get(period.lease).and_then(|lease| lease.end) else {
             continue;
         };
-        let seen = case.order.first_seen(end);
-        if seen == NEVER {
+        let observed_at = input.order.first_seen(end);
+        if observed_at == NEVER {
             continue;
         }
-        let slack = slack(case, held.until.saturating_sub(held.ttl_ms * 1_000_000), held.until);
-        if seen + slack < held.until {
-            let story = Description::new(format!(
+        let slack = slack(
+            input,
+            period.until.saturating_sub(period.ttl_ms * 1_000_000),
+            period.until,
+        );
+        if observed_at + slack < period.until {
+            let description = Description::new(format!(
                 "at {}, the client library still reported {} as holding lease {}, which had expired by {}",
-                time(held.until),
-                held.key,
-                held.lease,
-                time(seen)
+                time(period.until),
+                period.key,
+                period.lease,
+                time(observed_at)
             ));
-            findings.add_violation("L6", story.event(case.witness, end));
+            findings.add_violation("L6", description.event(input.replay, end));
         }
     }
 }
@@ -67,40 +71,41 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
 ///
 /// This catches a library that keeps reporting the lease as held through a long loss of quorum. Comparing with the
 /// expiry would miss that bug, because leases don't expire without a quorum.
-fn held_for_too_long(case: &Case<'_>, held: &HeldPeriod, findings: &mut Findings<'_>) {
-    let Some(lease) = case.witness.leases.get(held.lease) else {
+fn check_held_period(input: &CheckInput<'_>, period: &HeldPeriod, findings: &mut Findings<'_>) {
+    let Some(lease) = input.replay.leases.get(period.lease) else {
         return;
     };
     let Some((last, ttl_ms)) = lease.renewals.last() else {
         return;
     };
-    let seen = case.order.first_seen(*last);
-    if seen == NEVER {
+    let observed_at = input.order.first_seen(*last);
+    if observed_at == NEVER {
         return;
     }
-    let until = seen + scaled(ttl_ms * 1_000_000, 1.0 + case.options.drift) + slack(case, seen, held.until);
-    if held.until > until {
-        let story = Description::new(format!(
+    let until =
+        observed_at + scaled(ttl_ms * 1_000_000, 1.0 + input.options.drift) + slack(input, observed_at, period.until);
+    if period.until > until {
+        let description = Description::new(format!(
             "at {}, the client library still reported {} as holding lease {}, but the last renewal (observed at {}) \
              was only valid until {}",
-            time(held.until),
-            held.key,
-            held.lease,
-            time(seen),
+            time(period.until),
+            period.key,
+            period.lease,
+            time(observed_at),
             time(until)
         ));
-        findings.add_violation("L6", story.event(case.witness, *last));
+        findings.add_violation("L6", description.event(input.replay, *last));
     }
 }
 
 /// Returns the acknowledged renewals of each lease.
-fn acknowledged(case: &Case<'_>) -> BTreeMap<i64, Vec<Acknowledged>> {
-    let mut by_lease: BTreeMap<i64, Vec<Acknowledged>> = BTreeMap::new();
-    for (number, call) in case.history.calls.iter().enumerate() {
-        let (Some(place), Answer::Done { reply, .. }) = (case.order.place[number], &call.answer) else {
+fn acknowledged(input: &CheckInput<'_>) -> BTreeMap<i64, Vec<AcknowledgedRenewal>> {
+    let mut by_lease: BTreeMap<i64, Vec<AcknowledgedRenewal>> = BTreeMap::new();
+    for (call_index, call) in input.history.calls.iter().enumerate() {
+        let (Some(position), Answer::Done { reply, .. }) = (input.order.position[call_index], &call.answer) else {
             continue;
         };
-        let mut add = |lease: i64| by_lease.entry(lease).or_default().push((number, place));
+        let mut add = |lease: i64| by_lease.entry(lease).or_default().push((call_index, position));
         match (&call.request, reply) {
             (Request::Register { .. }, Reply::Record(record)) if record.lease != 0 => add(record.lease),
             (
@@ -121,58 +126,61 @@ fn acknowledged(case: &Case<'_>) -> BTreeMap<i64, Vec<Acknowledged>> {
     by_lease
 }
 
-fn too_early(
-    case: &Case<'_>,
+fn check_early_expiry(
+    input: &CheckInput<'_>,
     id: i64,
     lease: &Lease,
     end: Position,
-    renewals: &[Acknowledged],
+    renewals: &[AcknowledgedRenewal],
     findings: &mut Findings<'_>,
 ) {
-    let seen = case.order.first_seen(end);
-    if seen == NEVER {
+    let observed_at = input.order.first_seen(end);
+    if observed_at == NEVER {
         return;
     }
-    let ttls = shortest_from_here_on(lease);
-    for (number, place) in renewals.iter().filter(|(_, place)| *place < end) {
-        let call = &case.history.calls[*number];
+    let ttls = suffix_min_ttls(lease);
+    for (call_index, position) in renewals.iter().filter(|(_, position)| *position < end) {
+        let call = &input.history.calls[*call_index];
         // Every acknowledged retry has its own command, which renews the lease, so the TTL runs from the retry. But if
-        // that command may have come after the expiry, it only returned the cached outcome, and the TTL runs from the
+        // that command may have come after the expiry, it may not have renewed anything, so count the TTL from the
         // first attempt.
-        let renewed_by = if case.matches.last_commands[*number] < end {
-            *number
+        let renewing_call = if input.matches.last_commands[*call_index] < end {
+            *call_index
         } else {
-            case.matches.first_attempts[*number]
+            input.matches.first_attempts[*call_index]
         };
-        let sent = case.history.calls[renewed_by].sent;
-        let at = lease.renewals.partition_point(|(renewed, _)| renewed < place);
+        let sent = input.history.calls[renewing_call].sent;
+        let at = lease.renewals.partition_point(|(renewed, _)| renewed < position);
         let Some(ttl_ms) = ttls.get(at) else { continue };
-        let slack = slack(case, sent, seen);
-        let life = scaled(ttl_ms * 1_000_000, 1.0 - case.options.drift);
-        if seen + slack < sent + life {
-            let story = Description::new(format!(
+        let slack = slack(input, sent, observed_at);
+        let lifetime = scaled(ttl_ms * 1_000_000, 1.0 - input.options.drift);
+        if observed_at + slack < sent + lifetime {
+            let description = Description::new(format!(
                 "lease {id} (TTL {ttl_ms} ms) had expired by {}, only {} after an acknowledged renewal was sent",
-                time(seen),
-                time(seen.saturating_sub(sent))
+                time(observed_at),
+                time(observed_at.saturating_sub(sent))
             ));
-            let story = story.call(call).event(case.witness, *place).event(case.witness, end);
-            return findings.add_violation("L1", story);
+            let description = description
+                .call(call)
+                .event(input.replay, *position)
+                .event(input.replay, end);
+            return findings.add_violation("L1", description);
         }
     }
 }
 
 /// Returns how early a lease may appear to expire. Each clock fault in the period adds to the tolerance, because it may
 /// have pushed the lease clock forward.
-fn slack(case: &Case<'_>, from: RunNanos, until: RunNanos) -> u64 {
-    let faults = case.timeline.faults_within(from, until);
+fn slack(input: &CheckInput<'_>, from: RunNanos, until: RunNanos) -> u64 {
+    let faults = input.timeline.faults_within(from, until);
     let jumps = faults
         .filter(|fault| LEASE_CLOCKS_AHEAD.contains(&fault.kind.as_str()))
         .count() as u64;
-    ns(case.options.lease_slack) + jumps * ns(case.options.clock_jump_credit)
+    ns(input.options.lease_slack) + jumps * ns(input.options.clock_jump_credit)
 }
 
 /// Returns, for each renewal, the minimum TTL of that renewal and all later ones. A later renewal can shorten the TTL.
-fn shortest_from_here_on(lease: &Lease) -> Vec<u64> {
+fn suffix_min_ttls(lease: &Lease) -> Vec<u64> {
     let mut shortest = u64::MAX;
     let backwards = lease.renewals.iter().rev().map(|(_, ttl_ms)| {
         shortest = shortest.min(*ttl_ms);
@@ -189,79 +197,93 @@ fn shortest_from_here_on(lease: &Lease) -> Vec<u64> {
     clippy::cast_precision_loss,
     reason = "durations far below 2^52 ns"
 )]
-fn scaled(span_ns: u64, factor: f64) -> u64 {
-    (span_ns as f64 * factor) as u64
+fn scaled(duration_ns: u64, factor: f64) -> u64 {
+    (duration_ns as f64 * factor) as u64
 }
 
 /// Checks L2 for each interval between a renewal and the next renewal or the end of the lease.
-fn too_late(
-    case: &Case<'_>,
+fn check_late_expiry(
+    input: &CheckInput<'_>,
     id: i64,
     lease: &Lease,
-    acknowledged: &BTreeMap<i64, Vec<Acknowledged>>,
+    acknowledged: &BTreeMap<i64, Vec<AcknowledgedRenewal>>,
     findings: &mut Findings<'_>,
 ) {
-    let next = lease.renewals.iter().skip(1).map(|(place, _)| Some(*place));
-    let next = next.chain([lease.end.map(|(place, _)| place)]);
-    for ((place, ttl_ms), next) in lease.renewals.iter().zip(next) {
-        let before = next.map_or(case.witness.last_revision() + 1, |next| {
-            case.witness.event(next).revision
+    let next = lease.renewals.iter().skip(1).map(|(position, _)| Some(*position));
+    let next = next.chain([lease.end.map(|(position, _)| position)]);
+    for ((position, ttl_ms), next) in lease.renewals.iter().zip(next) {
+        let before = next.map_or(input.replay.last_revision() + 1, |next| {
+            input.replay.event(next).revision
         });
         // Find the latest call that shows the lease was still alive.
-        let Some((asked, call)) = case.order.last_sent_below(before) else {
+        let Some((alive_at, call)) = input.order.last_sent_below(before) else {
             continue;
         };
-        let life = scaled(ttl_ms * 1_000_000, 1.0 + case.options.drift);
-        let first_guess = case.order.first_seen(*place);
-        if first_guess == NEVER || asked <= first_guess.saturating_add(life + ns(case.options.expiry_max)) {
+        let lifetime = scaled(ttl_ms * 1_000_000, 1.0 + input.options.drift);
+        let first_observed_at = input.order.first_seen(*position);
+        if first_observed_at == NEVER
+            || alive_at <= first_observed_at.saturating_add(lifetime + ns(input.options.expiry_max))
+        {
             continue;
         }
-        let renewed = renewed_by(case, id, *place, first_guess, acknowledged);
-        let due = renewed + life + allowance(case, *place, next, renewed, asked);
-        if asked > due {
-            let story = Description::new(format!(
+        let renewed = latest_renewal_time(input, id, *position, first_observed_at, acknowledged);
+        let due = renewed + lifetime + allowance(input, *position, next, renewed, alive_at);
+        if alive_at > due {
+            let description = Description::new(format!(
                 "lease {id} (TTL {ttl_ms} ms) was renewed no later than {}, but a call sent at {} shows that it still \
                  existed; it should have expired by {}",
                 time(renewed),
-                time(asked),
+                time(alive_at),
                 time(due)
             ));
-            let story = story.call(&case.history.calls[call]).event(case.witness, *place);
-            findings.add_violation("L2", next.map_or(story.clone(), |next| story.event(case.witness, next)));
+            let description = description
+                .call(&input.history.calls[call])
+                .event(input.replay, *position);
+            findings.add_violation(
+                "L2",
+                next.map_or(description.clone(), |next| description.event(input.replay, next)),
+            );
             return;
         }
     }
 }
 
 /// Returns an upper bound on the time a renewal took effect.
-fn renewed_by(
-    case: &Case<'_>,
+fn latest_renewal_time(
+    input: &CheckInput<'_>,
     id: i64,
-    place: Position,
-    seen: RunNanos,
-    acknowledged: &BTreeMap<i64, Vec<Acknowledged>>,
+    position: Position,
+    observed_at: RunNanos,
+    acknowledged: &BTreeMap<i64, Vec<AcknowledgedRenewal>>,
 ) -> RunNanos {
-    let own = acknowledged
+    let matching = acknowledged
         .get(&id)
         .into_iter()
         .flatten()
-        .filter(|(_, at)| *at == place);
-    own.map(|(call, _)| case.history.calls[*call].ended)
-        .fold(seen, RunNanos::min)
+        .filter(|(_, at)| *at == position);
+    matching
+        .map(|(call, _)| input.history.calls[*call].ended)
+        .fold(observed_at, RunNanos::min)
 }
 
 /// Returns how long a lease may outlive its TTL: the guaranteed limit of one second, plus allowances for leaderless
 /// periods, leader changes, clock faults and the backlog of other expiring leases.
-fn allowance(case: &Case<'_>, place: Position, next: Option<Position>, from: RunNanos, until: RunNanos) -> u64 {
-    let options = case.options;
-    let from_index = case.witness.event(place).index;
-    let through = next.map_or(u64::MAX, |next| case.witness.event(next).index);
-    let terms = &case.witness.terms;
+fn allowance(
+    input: &CheckInput<'_>,
+    position: Position,
+    next: Option<Position>,
+    from: RunNanos,
+    until: RunNanos,
+) -> u64 {
+    let options = input.options;
+    let from_index = input.replay.event(position).index;
+    let through = next.map_or(u64::MAX, |next| input.replay.event(next).index);
+    let terms = &input.replay.terms;
     let changes = terms
         .iter()
         .filter(|(index, _)| *index > from_index && *index <= through)
         .count() as u64;
-    let clocks: u64 = case
+    let clocks: u64 = input
         .timeline
         .faults
         .iter()
@@ -271,17 +293,17 @@ fn allowance(case: &Case<'_>, place: Position, next: Option<Position>, from: Run
         .map(|(begin, end, _)| end.min(&until) - begin.max(&from))
         .sum();
     ns(options.expiry_max)
-        + case.timeline.silence_within(from, until)
+        + input.timeline.silence_within(from, until)
         + changes * ns(options.leader_change)
         + clocks
-        + expired_between(case, place, next) * 1_000_000_000 / options.expiries_per_s.max(1)
+        + expired_between(input, position, next) * 1_000_000_000 / options.expiries_per_s.max(1)
 }
 
 /// Returns the number of leases that expired between two log positions.
-fn expired_between(case: &Case<'_>, place: Position, next: Option<Position>) -> u64 {
-    let events = &case.witness.events[place..next.unwrap_or(case.witness.end())];
+fn expired_between(input: &CheckInput<'_>, position: Position, next: Option<Position>) -> u64 {
+    let events = &input.replay.events[position..next.unwrap_or(input.replay.end())];
     events
         .iter()
-        .filter(|event| matches!(event.what, EventKind::Expired(_)))
+        .filter(|event| matches!(event.kind, EventKind::Expired(_)))
         .count() as u64
 }

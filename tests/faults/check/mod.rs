@@ -54,9 +54,9 @@ use report::Findings;
 use timeline::Timeline;
 
 /// The input shared by all checkers.
-struct Case<'a> {
+struct CheckInput<'a> {
     history: &'a History,
-    witness: &'a LogReplay,
+    replay: &'a LogReplay,
     matches: &'a Matches<'a>,
     options: &'a CheckOptions,
     order: &'a Order,
@@ -68,14 +68,14 @@ struct Case<'a> {
 pub fn check(history: &History, options: &CheckOptions) -> Report {
     let mut findings = Findings::new(history);
     let replay = LogReplay::of(history, ReplayOptions::default());
-    if replay.log_records == 0 {
-        let story = Description::new("can't check the history: it contains no node logs");
-        findings.add_violation("I1", story);
+    if replay.log_entries == 0 {
+        let description = Description::new("can't check the history: it contains no node logs");
+        findings.add_violation("I1", description);
         return findings.report(Coverage::default());
     }
-    findings.count_checked("I1", replay.log_records);
-    for flaw in &replay.flaws {
-        findings.add_violation(flaw.checker, Description::new(flaw.description.clone()));
+    findings.count_checked("I1", replay.log_entries);
+    for violation in &replay.violations {
+        findings.add_violation(violation.checker, Description::new(violation.description.clone()));
     }
     if !replay.is_complete {
         findings.note("log entries are missing, so nothing else was checked".to_owned());
@@ -84,30 +84,30 @@ pub fn check(history: &History, options: &CheckOptions) -> Report {
     let matches = Matches::of(history, &replay);
     let timeline = Timeline::of(history, options);
     let order = order::check(history, &replay, &matches, &mut findings);
-    let case = Case {
+    let input = CheckInput {
         history,
-        witness: &replay,
+        replay: &replay,
         matches: &matches,
         options,
         order: &order,
         timeline: &timeline,
     };
-    writes::check(&case, &mut findings);
-    late::check(&case, &mut findings);
-    reads::check(&case, &mut findings);
-    watch::check(&case, &mut findings);
-    liveness::check(&case, &mut findings);
-    leases::check(&case, &mut findings);
-    fencing::check(&case, &mut findings);
-    nodes::check(&case, &mut findings);
-    availability::check(&case, &mut findings);
-    wgl::check(&case, &mut findings);
-    let coverage = Coverage::of(&case);
+    writes::check(&input, &mut findings);
+    late::check(&input, &mut findings);
+    reads::check(&input, &mut findings);
+    watch::check(&input, &mut findings);
+    liveness::check(&input, &mut findings);
+    leases::check(&input, &mut findings);
+    fencing::check(&input, &mut findings);
+    nodes::check(&input, &mut findings);
+    availability::check(&input, &mut findings);
+    wgl::check(&input, &mut findings);
+    let coverage = Coverage::of(&input);
     coverage.check(&options.coverage, &mut findings);
     for note in &replay.notes {
         findings.note(note.clone());
     }
-    if history.cut_short {
+    if history.truncated {
         findings.note("the history is truncated: calls that were still in flight are missing".to_owned());
     }
     findings.report(coverage)

@@ -8,161 +8,169 @@
 
 use std::collections::BTreeMap;
 
-use super::{Case, Findings, options::ns};
+use super::{CheckInput, Findings, options::ns};
 use crate::{
     description::{Description, time},
     history::{Fault, RunNanos, Sample},
 };
 
 /// Faults after which a node's data may be older than before, or missing.
-const DATA_CHANGED: [&str; 7] = ["wipe", "roll", "swap", "restore", "damage", "flipped", "torn"];
+const DATA_LOSS_FAULTS: [&str; 7] = ["wipe", "roll", "swap", "restore", "damage", "flipped", "torn"];
 
 /// Faults that make a node's disk writes slow or fail.
-const WRITES_LATE: [&str; 3] = ["disk", "slow_sync", "sync_error"];
+const DISK_FAULTS: [&str; 3] = ["disk", "slow_sync", "sync_error"];
 /// Faults that terminate the process but leave its disk intact. The restart is recorded as a separate fault, such as
 /// `kill_recovery`.
-const PROCESS_ENDS: [&str; 3] = ["kill", "stop", "stopping"];
+const EXIT_FAULTS: [&str; 3] = ["kill", "stop", "stopping"];
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     // The samples of each node since its last start.
-    let mut lives: BTreeMap<&str, Vec<&Sample>> = BTreeMap::new();
-    for sample in &case.history.samples {
+    let mut samples_by_node: BTreeMap<&str, Vec<&Sample>> = BTreeMap::new();
+    for sample in &input.history.samples {
         // A node that didn't respond has term 0.
         if sample.term == 0 {
             continue;
         }
-        let life = lives.entry(&sample.node).or_default();
-        check_progress(case, life, sample, findings);
-        life.retain(|earlier| earlier.life == sample.life);
-        life.push(sample);
-        check_catch_up(case, sample, findings);
+        let previous = samples_by_node.entry(&sample.node).or_default();
+        check_progress(input, previous, sample, findings);
+        previous.retain(|earlier| earlier.life == sample.life);
+        previous.push(sample);
+        check_catch_up(input, sample, findings);
     }
-    hashes(case, findings);
-    durable(case, findings);
+    check_hashes(input, findings);
+    check_durability(input, findings);
 }
 
 /// Checks R1. `previous` holds the node's most recent samples before `sample`, all taken from the same process.
-fn check_progress(case: &Case<'_>, life: &[&Sample], sample: &Sample, findings: &mut Findings<'_>) {
-    let Some(earlier) = life.last().filter(|earlier| earlier.ended < sample.sent) else {
+fn check_progress(input: &CheckInput<'_>, previous: &[&Sample], sample: &Sample, findings: &mut Findings<'_>) {
+    let Some(earlier) = previous.last().filter(|earlier| earlier.ended < sample.sent) else {
         return;
     };
-    let data = |kind: &str| DATA_CHANGED.iter().any(|changed| kind.starts_with(changed));
-    let mut faults = case.timeline.faults_within(earlier.sent, sample.ended);
-    if faults.any(|fault| data(&fault.kind) && fault.nodes.contains(&sample.node)) {
+    let loses_data = |kind: &str| DATA_LOSS_FAULTS.iter().any(|changed| kind.starts_with(changed));
+    let mut faults = input.timeline.faults_within(earlier.sent, sample.ended);
+    if faults.any(|fault| loses_data(&fault.kind) && fault.nodes.contains(&sample.node)) {
         return;
     }
-    let kept = if earlier.life == sample.life {
+    let baseline = if earlier.life == sample.life {
         Some(*earlier)
     } else {
-        written_before_end(case, life, sample)
+        last_persisted_sample(input, previous, sample)
     };
-    findings.count_checked("R1", usize::from(kept.is_some()));
-    let (falls, earlier) = match kept {
+    findings.count_checked("R1", usize::from(baseline.is_some()));
+    let (field, earlier) = match baseline {
         _ if sample.term < earlier.term => ("term", *earlier),
-        Some(kept) if sample.applied_index < kept.applied_index => ("applied index", kept),
-        Some(kept) if sample.revision < kept.revision => ("revision", kept),
+        Some(baseline) if sample.applied_index < baseline.applied_index => ("applied index", baseline),
+        Some(baseline) if sample.revision < baseline.revision => ("revision", baseline),
         _ => return,
     };
-    let story = Description::new(format!("the {falls} of {} decreased", sample.node));
-    let story = story.line(line(earlier)).line(line(sample));
-    findings.add_violation("R1", story);
+    let description = Description::new(format!("the {field} of {} decreased", sample.node));
+    let description = description.line(format_sample(earlier)).line(format_sample(sample));
+    findings.add_violation("R1", description);
 }
 
 /// Returns the last sample whose state must have reached the disk before the node exited, or `None` if unknown.
-fn written_before_end<'a>(case: &Case<'_>, life: &[&'a Sample], sample: &Sample) -> Option<&'a Sample> {
-    let (first, last) = (life.first()?.sent, life.last()?.sent);
-    let hits = |from: RunNanos| {
-        let faults = case.timeline.faults_within(from, sample.ended);
+fn last_persisted_sample<'a>(input: &CheckInput<'_>, previous: &[&'a Sample], sample: &Sample) -> Option<&'a Sample> {
+    let (first, last) = (previous.first()?.sent, previous.last()?.sent);
+    let faults_since = |from: RunNanos| {
+        let faults = input.timeline.faults_within(from, sample.ended);
         faults.filter(|fault| fault.nodes.contains(&sample.node))
     };
-    let is_late = |fault: &Fault| WRITES_LATE.iter().any(|kind| fault.kind.starts_with(kind));
-    if hits(last.saturating_sub(ns(case.options.fault_margin))).any(is_late) {
+    let is_disk_fault = |fault: &Fault| DISK_FAULTS.iter().any(|kind| fault.kind.starts_with(kind));
+    if faults_since(last.saturating_sub(ns(input.options.fault_margin))).any(is_disk_fault) {
         return None;
     }
     // Ignore faults that began before this process's first sample, because they hit an earlier process.
-    let since: Vec<&Fault> = hits(first).filter(|fault| fault.from >= first).collect();
-    if since.iter().any(|fault| fault.kind == "power_cut") {
+    let recent_faults: Vec<&Fault> = faults_since(first).filter(|fault| fault.from >= first).collect();
+    if recent_faults.iter().any(|fault| fault.kind == "power_cut") {
         return None;
     }
-    let end = since.iter().find(|fault| PROCESS_ENDS.contains(&fault.kind.as_str()));
+    let end = recent_faults
+        .iter()
+        .find(|fault| EXIT_FAULTS.contains(&fault.kind.as_str()));
     let ended = end?.from;
-    let is_written = |sample: &&&Sample| sample.ended + ns(case.options.marker_max) <= ended;
-    life.iter().rev().find(is_written).copied()
+    let is_written = |sample: &&&Sample| sample.ended + ns(input.options.marker_max) <= ended;
+    previous.iter().rev().find(is_written).copied()
 }
 
-fn line(sample: &Sample) -> String {
+fn format_sample(sample: &Sample) -> String {
     format!("{} to {}: {sample:?}", time(sample.sent), time(sample.ended))
 }
 
 /// Checks R2: without faults, every node reaches a revision within `calm_after` of a client observing it.
-fn check_catch_up(case: &Case<'_>, sample: &Sample, findings: &mut Findings<'_>) {
-    let calm = ns(case.options.calm_after);
-    let Some(then) = sample.sent.checked_sub(calm) else {
+fn check_catch_up(input: &CheckInput<'_>, sample: &Sample, findings: &mut Findings<'_>) {
+    let settle_time = ns(input.options.calm_after);
+    let Some(cutoff) = sample.sent.checked_sub(settle_time) else {
         return;
     };
-    if !case.timeline.is_calm(then.saturating_sub(calm), sample.ended) {
+    if !input
+        .timeline
+        .is_fault_free(cutoff.saturating_sub(settle_time), sample.ended)
+    {
         return;
     }
     findings.count_checked("R2", 1);
-    if let Some((shown, _)) = case.order.observed_before(then)
-        && case.witness.revision_at(shown) > sample.revision
+    if let Some((observed, _)) = input.order.observed_before(cutoff)
+        && input.replay.revision_at(observed) > sample.revision
     {
-        let story = Description::new(format!(
+        let description = Description::new(format!(
             "{} is at revision {}, but revision {} had been observed before {} (no faults)",
             sample.node,
             sample.revision,
-            case.witness.revision_at(shown),
-            time(then)
+            input.replay.revision_at(observed),
+            time(cutoff)
         ));
-        findings.add_violation("R2", story.line(line(sample)).event(case.witness, shown));
+        findings.add_violation(
+            "R2",
+            description.line(format_sample(sample)).event(input.replay, observed),
+        );
     }
 }
 
-fn hashes(case: &Case<'_>, findings: &mut Findings<'_>) {
-    for asked in &case.history.hashes {
-        let Some(expected) = case.witness.hashes.get(&asked.applied_index) else {
+fn check_hashes(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    for reported in &input.history.hashes {
+        let Some(expected) = input.replay.hashes.get(&reported.applied_index) else {
             continue;
         };
         findings.count_checked("R3", 1);
-        if *expected != asked.hash {
-            let others = case
+        if *expected != reported.hash {
+            let others = input
                 .history
                 .hashes
                 .iter()
-                .filter(|it| it.applied_index == asked.applied_index);
-            let story = Description::new(format!(
+                .filter(|it| it.applied_index == reported.applied_index);
+            let description = Description::new(format!(
                 "{} has the wrong state hash at index {}: expected {expected}",
-                asked.node, asked.applied_index
+                reported.node, reported.applied_index
             ));
-            let story = others.fold(story, |story, other| {
-                story.line(format!("{}: {}", other.node, other.hash))
+            let description = others.fold(description, |description, other| {
+                description.line(format!("{}: {}", other.node, other.hash))
             });
-            findings.add_violation("R3", story);
+            findings.add_violation("R3", description);
         }
     }
 }
 
 /// Checks D2: whatever a leader considers committed is synced on a majority at that time.
-fn durable(case: &Case<'_>, findings: &mut Findings<'_>) {
-    let quorum = case.history.run.nodes as usize / 2 + 1;
+fn check_durability(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    let quorum = input.history.run.nodes as usize / 2 + 1;
     let mut synced: BTreeMap<&str, (RunNanos, u64)> = BTreeMap::new();
-    for fact in &case.history.durable {
-        synced.insert(&fact.node, (fact.at, fact.synced_index));
-        let Some(committed) = fact.committed_index else {
+    for update in &input.history.durable {
+        synced.insert(&update.node, (update.at, update.synced_index));
+        let Some(committed) = update.committed_index else {
             continue;
         };
         findings.count_checked("D2", 1);
-        let safe = synced.values().filter(|(_, index)| *index >= committed).count();
-        if safe < quorum {
-            let story = Description::new(format!(
-                "{} considered index {committed} committed at {}, but only {safe} nodes had synced it",
-                fact.node,
-                time(fact.at)
+        let synced_nodes = synced.values().filter(|(_, index)| *index >= committed).count();
+        if synced_nodes < quorum {
+            let description = Description::new(format!(
+                "{} considered index {committed} committed at {}, but only {synced_nodes} nodes had synced it",
+                update.node,
+                time(update.at)
             ));
-            let story = synced.iter().fold(story, |story, (node, (at, index))| {
-                story.line(format!("{node} had synced up to index {index} as of {}", time(*at)))
+            let description = synced.iter().fold(description, |description, (node, (at, index))| {
+                description.line(format!("{node} had synced up to index {index} as of {}", time(*at)))
             });
-            findings.add_violation("D2", story);
+            findings.add_violation("D2", description);
         }
     }
 }

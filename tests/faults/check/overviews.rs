@@ -33,7 +33,7 @@ struct ExpectedLease {
 }
 
 impl ExpectedRow {
-    fn is(&self, row: &Row) -> bool {
+    fn matches(&self, row: &Row) -> bool {
         match (self, row) {
             (Self::Exactly(expected), row) => expected == row,
             (
@@ -57,36 +57,44 @@ impl ExpectedRow {
 }
 
 /// Returns the first difference between an overview and the state at its revision.
-pub(super) fn wrong(
+pub(super) fn find_mismatch(
     replay: &LogReplay,
     revision: i64,
-    of: Overview,
+    kind: Overview,
     response: &Reply,
     live_records: &LiveRecords<'_>,
 ) -> Option<String> {
     let Reply::Read { rows, partial, .. } = response else {
         return Some("unexpected response type".to_owned());
     };
-    let expected = expected(replay, revision, of, live_records);
-    if let Some((line, row)) = expected.iter().zip(rows).find(|(line, row)| !line.is(row)) {
-        return Some(format!("expected {line:?}, got {row:?}"));
+    let expected = expected(replay, revision, kind, live_records);
+    if let Some((expected_row, row)) = expected
+        .iter()
+        .zip(rows)
+        .find(|(expected_row, row)| !expected_row.matches(row))
+    {
+        return Some(format!("expected {expected_row:?}, got {row:?}"));
     }
     match (expected.get(rows.len()), rows.get(expected.len())) {
-        (Some(line), _) if !partial => Some(format!("{line:?} is missing")),
+        (Some(expected_row), _) if !partial => Some(format!("{expected_row:?} is missing")),
         (_, Some(row)) => Some(format!("it contains {row:?}, which did not exist")),
         _ => None,
     }
 }
 
-fn expected(replay: &LogReplay, revision: i64, of: Overview, live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
-    let live = || replay.leases.live(|place| replay.event(place).revision <= revision);
-    match of {
+fn expected(replay: &LogReplay, revision: i64, kind: Overview, live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
+    let live = || {
+        replay
+            .leases
+            .live(|position| replay.event(position).revision <= revision)
+    };
+    match kind {
         Overview::Lease(id) => match live().get(&id) {
             None => Vec::new(),
             Some(lease) => {
-                let held = in_order(live_records, |shown| shown.record.lease == id);
+                let held = sorted_keys(live_records, |stored| stored.record.lease == id);
                 let instances = count(held.len());
-                let lease = ExpectedRow::Lease(at(replay, id, lease, revision, instances));
+                let lease = ExpectedRow::Lease(expected_lease(replay, id, lease, revision, instances));
                 let held = held
                     .into_iter()
                     .map(|parts| ExpectedRow::Exactly(Row::Held(parts.join("/"))));
@@ -95,11 +103,12 @@ fn expected(replay: &LogReplay, revision: i64, of: Overview, live_records: &Live
         },
         Overview::Leases => {
             let mut held: BTreeMap<i64, u32> = BTreeMap::new();
-            for shown in live_records.values() {
-                *held.entry(shown.record.lease).or_default() += 1;
+            for stored in live_records.values() {
+                *held.entry(stored.record.lease).or_default() += 1;
             }
-            let line = |(id, lease)| at(replay, id, lease, revision, held.get(&id).copied().unwrap_or(0));
-            live().into_iter().map(line).map(ExpectedRow::Lease).collect()
+            let expected_row =
+                |(id, lease)| expected_lease(replay, id, lease, revision, held.get(&id).copied().unwrap_or(0));
+            live().into_iter().map(expected_row).map(ExpectedRow::Lease).collect()
         }
         Overview::Services => services(live_records),
         Overview::Namespaces => namespaces(live_records),
@@ -108,9 +117,12 @@ fn expected(replay: &LogReplay, revision: i64, of: Overview, live_records: &Live
 
 /// Returns the selected keys, split into components and sorted. The API sorts by component, which gives a different
 /// order than sorting the joined strings.
-fn in_order<'s>(live_records: &'s LiveRecords<'_>, which: impl Fn(&ExpectedRecord) -> bool) -> BTreeSet<Vec<&'s str>> {
-    let those = live_records.iter().filter(|(_, shown)| which(shown));
-    those.map(|(key, _)| parts(key)).collect()
+fn sorted_keys<'s>(
+    live_records: &'s LiveRecords<'_>,
+    predicate: impl Fn(&ExpectedRecord) -> bool,
+) -> BTreeSet<Vec<&'s str>> {
+    let selected = live_records.iter().filter(|(_, stored)| predicate(stored));
+    selected.map(|(key, _)| parts(key)).collect()
 }
 
 fn parts(key: &str) -> Vec<&str> {
@@ -119,16 +131,16 @@ fn parts(key: &str) -> Vec<&str> {
 
 fn services(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
     let mut services: BTreeMap<Vec<&str>, ([u32; 4], i64)> = BTreeMap::new();
-    for (key, shown) in live_records {
+    for (key, stored) in live_records {
         let (by_status, newest) = services.entry(parts(service_of(key))).or_default();
-        let status = match shown.instance.spec.status {
+        let status = match stored.instance.spec.status {
             Status::Starting => 0,
             Status::Up => 1,
             Status::Draining => 2,
             Status::Down => 3,
         };
         by_status[status] += 1;
-        *newest = shown.record.mod_revision.max(*newest);
+        *newest = stored.record.mod_revision.max(*newest);
     }
     let row = |(service, (by_status, mod_revision)): (Vec<&str>, _)| Row::Service {
         service: service.join("/"),
@@ -155,17 +167,19 @@ fn namespaces(live_records: &LiveRecords<'_>) -> Vec<ExpectedRow> {
 }
 
 /// Returns the range of values that a response at `revision` may report for a live lease.
-fn at(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, instances: u32) -> ExpectedLease {
-    let clock = |place| replay.event(place).clock_ns;
+fn expected_lease(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, instances: u32) -> ExpectedLease {
+    let clock = |position| replay.event(position).clock_ns;
     let (first, last) = (replay.first_at(revision).unwrap_or(0), replay.last_at(revision));
     // Tick entries advance lease time without producing an event, so the upper bound is the next event's lease time.
     let until = if last < replay.end() { clock(last + 1) } else { u64::MAX };
     // Consider the renewal in effect when the revision was created, and all later renewals up to the next revision.
-    let held = lease
+    let first_renewal = lease
         .renewals
-        .partition_point(|(place, _)| *place <= first)
+        .partition_point(|(position, _)| *position <= first)
         .saturating_sub(1);
-    let renewals = lease.renewals[held..].iter().take_while(|(place, _)| *place <= last);
+    let renewals = lease.renewals[first_renewal..]
+        .iter()
+        .take_while(|(position, _)| *position <= last);
     let mut expected = ExpectedLease {
         lease: id,
         own: lease.own,
@@ -173,16 +187,16 @@ fn at(replay: &LogReplay, id: i64, lease: &Lease, revision: i64, instances: u32)
         remaining_ns: [u64::MAX, 0],
         instances,
     };
-    for (place, ttl_ms) in renewals {
-        let deadline = clock(*place).saturating_add(ttl_ms.saturating_mul(1_000_000));
-        let [least, most] = expected.remaining_ns;
-        let at_first = deadline.saturating_sub(clock(first.max(*place)));
-        expected.remaining_ns = [least.min(deadline.saturating_sub(until)), most.max(at_first)];
+    for (position, ttl_ms) in renewals {
+        let deadline = clock(*position).saturating_add(ttl_ms.saturating_mul(1_000_000));
+        let [lower, upper] = expected.remaining_ns;
+        let initial_remaining = deadline.saturating_sub(clock(first.max(*position)));
+        expected.remaining_ns = [lower.min(deadline.saturating_sub(until)), upper.max(initial_remaining)];
         expected.ttl_ms.insert(*ttl_ms);
     }
     expected
 }
 
-fn count(things: usize) -> u32 {
-    u32::try_from(things).unwrap_or(u32::MAX)
+fn count(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
 }

@@ -10,18 +10,18 @@
 
 use std::collections::BTreeMap;
 
-use super::{Case, Findings, options::ns, overviews};
+use super::{CheckInput, Findings, options::ns, overviews};
 use crate::{
     description::Description,
     history::{
         Answer, Call, Key, Overview, Record, RenewOutcome, Renewed, Reply, Request, Selector, Step, StepKind,
         WatchStream,
     },
-    replay::{ExpectedRecord, LeaseEnd, LogReplay, matches, same},
+    replay::{ExpectedRecord, LeaseEnd, LogReplay, is_same_record, matches},
 };
 
 /// The reply to a read that found nothing.
-static NOTHING: Reply = Reply::Read {
+static EMPTY_REPLY: Reply = Reply::Read {
     stale: false,
     age_ns: None,
     records: Vec::new(),
@@ -39,11 +39,11 @@ enum ReadCheck<'a> {
 
 pub(super) type LiveRecords<'a> = BTreeMap<&'a str, &'a ExpectedRecord>;
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     let mut checks: Vec<(i64, ReadCheck<'_>)> = Vec::new();
-    for call in &case.history.calls {
+    for call in &input.history.calls {
         match &call.request {
-            Request::Get { key, .. } => get(case, call, key, findings),
+            Request::Get { key, .. } => check_get(input, call, key, findings),
             Request::List { selector, .. } => {
                 if let Answer::Done {
                     revision,
@@ -59,48 +59,48 @@ pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
                     checks.push((*revision, ReadCheck::Overview(call, *of, reply)));
                 }
                 Answer::Rejected { revision, .. } if *revision > 0 => {
-                    checks.push((*revision, ReadCheck::Overview(call, *of, &NOTHING)));
+                    checks.push((*revision, ReadCheck::Overview(call, *of, &EMPTY_REPLY)));
                 }
                 _ => {}
             },
             Request::Renew { .. } => {
-                unconfirmed_is_stale(call, findings);
+                check_unconfirmed_is_stale(call, findings);
                 continue;
             }
             _ => continue,
         }
-        freshness(case, call, findings);
+        check_freshness(input, call, findings);
     }
-    for stream in &case.history.watches {
+    for stream in &input.history.watches {
         let snapshots = stream.steps.iter().filter(|step| step.kind == StepKind::Snapshot);
         checks.extend(snapshots.map(|step| (step.revision, ReadCheck::Snapshot(stream, step))));
     }
-    walk(case, checks, findings);
+    check_in_revision_order(input, checks, findings);
 }
 
 /// Goes through all revisions once, and compares each read with the state at its revision.
-fn walk(case: &Case<'_>, mut checks: Vec<(i64, ReadCheck<'_>)>, findings: &mut Findings<'_>) {
+fn check_in_revision_order(input: &CheckInput<'_>, mut checks: Vec<(i64, ReadCheck<'_>)>, findings: &mut Findings<'_>) {
     checks.sort_by_key(|(revision, _)| *revision);
     let mut live_records: LiveRecords<'_> = BTreeMap::new();
-    let mut events = case.witness.events.iter().peekable();
+    let mut events = input.replay.events.iter().peekable();
     for (revision, check) in checks {
         while let Some(event) = events.next_if(|event| event.revision <= revision) {
             for change in &event.changes {
                 match &change.after {
-                    Some(shown) => live_records.insert(&change.key, shown),
+                    Some(stored) => live_records.insert(&change.key, stored),
                     None => live_records.remove(change.key.as_str()),
                 };
             }
         }
         // D1 reports revisions beyond the end of the log.
-        if revision <= case.witness.last_revision() {
-            answer(case, revision, check, &live_records, findings);
+        if revision <= input.replay.last_revision() {
+            check_read(input, revision, check, &live_records, findings);
         }
     }
 }
 
-fn answer(
-    case: &Case<'_>,
+fn check_read(
+    input: &CheckInput<'_>,
     revision: i64,
     check: ReadCheck<'_>,
     live_records: &LiveRecords<'_>,
@@ -109,44 +109,46 @@ fn answer(
     match check {
         ReadCheck::List(call, selector, records) => {
             findings.count_checked(invariant_of(call), 1);
-            let wrong = compare(selector, records.iter(), live_records);
-            if let Some(wrong) = wrong.or_else(|| order(records)) {
-                let checker = wrong.record.map_or(invariant_of(call), |record| {
-                    violated_invariant(case.witness, record, revision, call)
+            let mismatch = compare(selector, records.iter(), live_records);
+            if let Some(mismatch) = mismatch.or_else(|| find_out_of_order(records)) {
+                let checker = mismatch.record.map_or(invariant_of(call), |record| {
+                    violated_invariant(input.replay, record, revision, call)
                 });
-                let story =
-                    Description::new(format!("wrong list at revision {revision}: {}", wrong.problem)).call(call);
-                findings.add_violation(checker, add_last_change(case, &wrong.key, revision, story));
+                let description =
+                    Description::new(format!("wrong list at revision {revision}: {}", mismatch.problem)).call(call);
+                findings.add_violation(checker, add_last_change(input, &mismatch.key, revision, description));
             }
         }
         ReadCheck::Overview(call, of, response) => {
             findings.count_checked(invariant_of(call), 1);
-            if let Some(wrong) = overviews::wrong(case.witness, revision, of, response, live_records) {
-                let story = Description::new(format!("wrong overview at revision {revision}: {wrong}")).call(call);
-                let place = case.witness.event_of(revision).map(|(place, _)| place);
-                let story = place
-                    .into_iter()
-                    .fold(story, |story, place| story.event(case.witness, place));
-                findings.add_violation(invariant_of(call), story);
+            if let Some(mismatch) = overviews::find_mismatch(input.replay, revision, of, response, live_records) {
+                let description =
+                    Description::new(format!("wrong overview at revision {revision}: {mismatch}")).call(call);
+                let position = input.replay.event_of(revision).map(|(position, _)| position);
+                let description = position.into_iter().fold(description, |description, position| {
+                    description.event(input.replay, position)
+                });
+                findings.add_violation(invariant_of(call), description);
             }
         }
         ReadCheck::Snapshot(stream, step) => {
             findings.count_checked("W8", 1);
             let records = step.changes.iter().filter_map(|change| change.put.as_ref());
-            if let Some(wrong) = compare(&stream.selector, records, live_records) {
-                let checker = wrong.record.map_or("W8", |record| {
-                    super::watch::violated_invariant(case, &stream.selector, record)
+            if let Some(mismatch) = compare(&stream.selector, records, live_records) {
+                let checker = mismatch.record.map_or("W8", |record| {
+                    super::watch::violated_invariant(input, &stream.selector, record)
                 });
-                let story = Description::new(format!("wrong snapshot at revision {revision}: {}", wrong.problem));
-                let story = add_last_change(case, &wrong.key, revision, story.step(stream, step));
-                findings.add_violation(checker, story);
+                let description =
+                    Description::new(format!("wrong snapshot at revision {revision}: {}", mismatch.problem));
+                let description = add_last_change(input, &mismatch.key, revision, description.step(stream, step));
+                findings.add_violation(checker, description);
             }
         }
     }
 }
 
 /// The first difference between a response and the state.
-struct Wrong<'a> {
+struct Mismatch<'a> {
     key: Key,
     /// The offending record in the response, or `None` if a record is missing or out of order.
     record: Option<&'a Record>,
@@ -157,30 +159,30 @@ fn compare<'a>(
     selector: &Selector,
     records: impl Iterator<Item = &'a Record>,
     live_records: &LiveRecords<'_>,
-) -> Option<Wrong<'a>> {
+) -> Option<Mismatch<'a>> {
     let mut seen: BTreeMap<&str, &Record> = BTreeMap::new();
     for record in records {
-        let wrong = |problem: String| Wrong {
+        let mismatch = |problem: String| Mismatch {
             key: record.key.clone(),
             record: Some(record),
             problem,
         };
         if seen.insert(&record.key, record).is_some() {
-            return Some(wrong(format!("it contains {} twice", record.key)));
+            return Some(mismatch(format!("it contains {} twice", record.key)));
         }
         match live_records.get(record.key.as_str()) {
-            None => return Some(wrong(format!("{} did not exist", record.key))),
-            Some(shown) if !same(record, shown) => {
-                return Some(wrong(format!("{} should be {:?}", record.key, shown.record)));
+            None => return Some(mismatch(format!("{} did not exist", record.key))),
+            Some(stored) if !is_same_record(record, stored) => {
+                return Some(mismatch(format!("{} should be {:?}", record.key, stored.record)));
             }
-            Some(shown) if !matches(selector, shown) => {
-                return Some(wrong(format!("the selector does not match {}", record.key)));
+            Some(stored) if !matches(selector, stored) => {
+                return Some(mismatch(format!("the selector does not match {}", record.key)));
             }
             Some(_) => {}
         }
     }
-    let missing = within(selector, live_records).find(|(key, _)| !seen.contains_key(*key))?;
-    Some(Wrong {
+    let missing = matching_records(selector, live_records).find(|(key, _)| !seen.contains_key(*key))?;
+    Some(Mismatch {
         key: missing.0.to_owned(),
         record: None,
         problem: format!("{} is missing: {:?}", missing.0, missing.1.record),
@@ -188,11 +190,11 @@ fn compare<'a>(
 }
 
 /// Returns the records that a selector matches.
-fn within<'s>(
+fn matching_records<'s>(
     selector: &Selector,
     live_records: &'s LiveRecords<'_>,
 ) -> Box<dyn Iterator<Item = (&'s str, &'s ExpectedRecord)> + 's> {
-    let starts: Vec<String> = if selector.services.is_empty() {
+    let prefixes: Vec<String> = if selector.services.is_empty() {
         vec![format!("default/{}", selector.prefix.as_deref().unwrap_or_default())]
     } else {
         selector
@@ -202,7 +204,7 @@ fn within<'s>(
             .collect()
     };
     let selector = selector.clone();
-    Box::new(starts.into_iter().flat_map(move |start| {
+    Box::new(prefixes.into_iter().flat_map(move |start| {
         let selector = selector.clone();
         live_records
             .range::<str, _>((
@@ -210,23 +212,23 @@ fn within<'s>(
                 std::ops::Bound::Unbounded,
             ))
             .take_while(move |(key, _)| key.starts_with(&start))
-            .filter(move |(_, shown)| matches(&selector, shown))
-            .map(|(key, shown)| (*key, *shown))
+            .filter(move |(_, stored)| matches(&selector, stored))
+            .map(|(key, stored)| (*key, *stored))
     }))
 }
 
 /// Finds the first record that is out of key order.
-fn order(records: &[Record]) -> Option<Wrong<'_>> {
+fn find_out_of_order(records: &[Record]) -> Option<Mismatch<'_>> {
     let parts = |record: &Record| -> Vec<String> { record.key.splitn(3, '/').map(str::to_owned).collect() };
     let pair = records.windows(2).find(|pair| parts(&pair[0]) >= parts(&pair[1]))?;
-    Some(Wrong {
+    Some(Mismatch {
         key: pair[1].key.clone(),
         record: None,
         problem: format!("{} comes after {}", pair[1].key, pair[0].key),
     })
 }
 
-fn get(case: &Case<'_>, call: &Call, key: &Key, findings: &mut Findings<'_>) {
+fn check_get(input: &CheckInput<'_>, call: &Call, key: &Key, findings: &mut Findings<'_>) {
     let (revision, seen) = match &call.answer {
         Answer::Done {
             revision,
@@ -236,25 +238,25 @@ fn get(case: &Case<'_>, call: &Call, key: &Key, findings: &mut Findings<'_>) {
         Answer::Rejected { revision, .. } if *revision > 0 => (*revision, None),
         _ => return,
     };
-    if revision > case.witness.last_revision() {
+    if revision > input.replay.last_revision() {
         return;
     }
     findings.count_checked(invariant_of(call), 1);
-    let (checker, problem) = match (seen, case.witness.records.at(key, revision)) {
+    let (checker, problem) = match (seen, input.replay.records.at(key, revision)) {
         (None, None) => return,
-        (Some(record), Some(shown)) if same(record, shown) => return,
-        (Some(record), Some(shown)) => (
-            violated_invariant(case.witness, record, revision, call),
-            format!("expected {:?}", shown.record),
+        (Some(record), Some(stored)) if is_same_record(record, stored) => return,
+        (Some(record), Some(stored)) => (
+            violated_invariant(input.replay, record, revision, call),
+            format!("expected {:?}", stored.record),
         ),
         (Some(record), None) => (
-            violated_invariant(case.witness, record, revision, call),
+            violated_invariant(input.replay, record, revision, call),
             "it did not exist".to_owned(),
         ),
-        (None, Some(shown)) => (invariant_of(call), format!("expected {:?}", shown.record)),
+        (None, Some(stored)) => (invariant_of(call), format!("expected {:?}", stored.record)),
     };
-    let story = Description::new(format!("wrong read of {key} at revision {revision}: {problem}")).call(call);
-    findings.add_violation(checker, add_last_change(case, key, revision, story));
+    let description = Description::new(format!("wrong read of {key} at revision {revision}: {problem}")).call(call);
+    findings.add_violation(checker, add_last_change(input, key, revision, description));
 }
 
 fn invariant_of(call: &Call) -> &'static str {
@@ -262,11 +264,11 @@ fn invariant_of(call: &Call) -> &'static str {
 }
 
 /// Adds the event that last changed `key` at or before `revision`.
-fn add_last_change(case: &Case<'_>, key: &str, revision: i64, story: Description) -> Description {
-    let version = case.witness.records.version_at(key, revision);
-    match version.and_then(|version| case.witness.event_of(version.revision)) {
-        Some((place, _)) => story.event(case.witness, place),
-        None => story.line(format!("log: {key} did not exist up to revision {revision}")),
+fn add_last_change(input: &CheckInput<'_>, key: &str, revision: i64, description: Description) -> Description {
+    let version = input.replay.records.version_at(key, revision);
+    match version.and_then(|version| input.replay.event_of(version.revision)) {
+        Some((position, _)) => description.event(input.replay, position),
+        None => description.line(format!("log: {key} did not exist up to revision {revision}")),
     }
 }
 
@@ -274,18 +276,20 @@ fn add_last_change(case: &Case<'_>, key: &str, revision: i64, story: Description
 fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: &Call) -> &'static str {
     let versions = replay.records.versions(&record.key);
     let until = versions.partition_point(|version| version.revision <= revision);
-    let lives = versions[..until].iter().filter_map(|version| version.shown.as_ref());
-    let newest = lives.map(|shown| shown.record.incarnation).max().unwrap_or(0);
-    let gone = versions[..until].last().filter(|version| version.shown.is_none());
+    let past_records = versions[..until].iter().filter_map(|version| version.stored.as_ref());
+    let newest = past_records.map(|stored| stored.record.incarnation).max().unwrap_or(0);
+    let removal = versions[..until].last().filter(|version| version.stored.is_none());
     let ended = replay.leases.get(record.lease).and_then(|lease| lease.end);
     if record.incarnation > 0 && newest > record.incarnation {
         "N3"
-    } else if let Some(gone) = gone
-        && gone.reason == Some(roster::registry::RemoveReason::Deregistered)
-        && record.mod_revision > gone.revision
+    } else if let Some(removal) = removal
+        && removal.reason == Some(roster::registry::RemoveReason::Deregistered)
+        && record.mod_revision > removal.revision
     {
         "N1"
-    } else if ended.is_some_and(|(place, why)| why != LeaseEnd::Released && replay.event(place).revision <= revision) {
+    } else if ended
+        .is_some_and(|(position, reason)| reason != LeaseEnd::Released && replay.event(position).revision <= revision)
+    {
         "L4"
     } else if record.lease != 0 && replay.leases.get(record.lease).is_none() {
         "L5"
@@ -295,7 +299,7 @@ fn violated_invariant(replay: &LogReplay, record: &Record, revision: i64, call: 
 }
 
 /// Reports a response that claims to be linearizable although no quorum confirmed some of its renewals.
-fn unconfirmed_is_stale(call: &Call, findings: &mut Findings<'_>) {
+fn check_unconfirmed_is_stale(call: &Call, findings: &mut Findings<'_>) {
     let Answer::Done {
         reply: Reply::Renewed(results),
         ..
@@ -307,14 +311,14 @@ fn unconfirmed_is_stale(call: &Call, findings: &mut Findings<'_>) {
     if let Some(result) = results.iter().find(unconfirmed) {
         findings.count_checked("I6", usize::from(result.stale.is_some()));
         if result.stale == Some(false) {
-            let story = Description::new("a response with unconfirmed renewals is not marked as stale");
-            findings.add_violation("I6", story.call(call));
+            let description = Description::new("a response with unconfirmed renewals is not marked as stale");
+            findings.add_violation("I6", description.call(call));
         }
     }
 }
 
 /// Checks a response against its reported age and the caller's freshness requirements.
-fn freshness(case: &Case<'_>, call: &Call, findings: &mut Findings<'_>) {
+fn check_freshness(input: &CheckInput<'_>, call: &Call, findings: &mut Findings<'_>) {
     let Answer::Done {
         revision,
         reply: Reply::Read { stale, age_ns, .. },
@@ -323,7 +327,7 @@ fn freshness(case: &Case<'_>, call: &Call, findings: &mut Findings<'_>) {
     else {
         return;
     };
-    let (asked_stale, max_age, min_revision) = match &call.request {
+    let (allows_stale, max_age, min_revision) = match &call.request {
         Request::Get {
             stale,
             max_age_ns,
@@ -345,62 +349,62 @@ fn freshness(case: &Case<'_>, call: &Call, findings: &mut Findings<'_>) {
         _ => return,
     };
     findings.count_checked("I6", 1);
-    let mut violate = |problem: String| findings.add_violation("I6", Description::new(problem).call(call));
-    if *stale && !asked_stale {
-        violate("a linearizable read received a stale response".into());
+    let mut report = |problem: String| findings.add_violation("I6", Description::new(problem).call(call));
+    if *stale && !allows_stale {
+        report("a linearizable read received a stale response".into());
     }
     if *revision < min_revision {
-        violate(format!("a read required revision {min_revision}, but got {revision}"));
+        report(format!("a read required revision {min_revision}, but got {revision}"));
     }
-    if !asked_stale {
+    if !allows_stale {
         return;
     }
     if let Some(max_age) = max_age
-        && age_ns.is_none_or(|age| age > max_age + ns(case.options.lease_slack))
+        && age_ns.is_none_or(|age| age > max_age + ns(input.options.lease_slack))
     {
-        violate(format!(
+        report(format!(
             "a read with a max_age of {max_age} ns received an age of {age_ns:?}"
         ));
     }
     if let Some(age) = age_ns {
-        check_age(case, call, *revision, *age, findings);
+        check_age(input, call, *revision, *age, findings);
     }
 }
 
 /// Checks that a stale response includes everything that any client had observed at least `age` before the call.
-fn check_age(case: &Case<'_>, call: &Call, revision: i64, age: u64, findings: &mut Findings<'_>) {
+fn check_age(input: &CheckInput<'_>, call: &Call, revision: i64, age: u64, findings: &mut Findings<'_>) {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
         reason = "an age far below 2^52 ns"
     )]
-    let age = (age as f64 * (1.0 + case.options.drift)) as u64 + 1_000_000 + clock_stopped_for(case, call, age);
-    let Some(began) = call.sent.checked_sub(age) else {
+    let age = (age as f64 * (1.0 + input.options.drift)) as u64 + 1_000_000 + clock_stopped_for(input, call, age);
+    let Some(cutoff) = call.sent.checked_sub(age) else {
         return;
     };
-    if let Some((shown, _)) = case.order.observed_before(began)
-        && shown > case.witness.last_at(revision)
+    if let Some((observed, _)) = input.order.observed_before(cutoff)
+        && observed > input.replay.last_at(revision)
     {
-        let story = Description::new(format!(
+        let description = Description::new(format!(
             "a stale read claims to be at most {age} ns old, but is missing revision {}, which is older",
-            case.witness.revision_at(shown)
+            input.replay.revision_at(observed)
         ));
-        findings.add_violation("I6", story.call(call).event(case.witness, shown));
+        findings.add_violation("I6", description.call(call).event(input.replay, observed));
     }
 }
 
 /// Returns an upper bound on the time that the node's clock lost: the total duration of the faults that slowed or
 /// stopped it. Forward jumps are ignored, because overestimating an age is safe.
-fn clock_stopped_for(case: &Case<'_>, call: &Call, age: u64) -> u64 {
-    let from = call.sent.saturating_sub(age + ns(case.options.calm_after));
-    let here = |nodes: &[String]| call.node.as_ref().is_none_or(|node| nodes.contains(node));
+fn clock_stopped_for(input: &CheckInput<'_>, call: &Call, age: u64) -> u64 {
+    let from = call.sent.saturating_sub(age + ns(input.options.calm_after));
+    let includes_node = |nodes: &[String]| call.node.as_ref().is_none_or(|node| nodes.contains(node));
     let slows = |kind: &str| kind.starts_with("clock") && kind != "clock_leap" && kind != "clock_jump";
-    let faults = case
+    let faults = input
         .timeline
         .faults
         .iter()
-        .filter(|(_, _, fault)| slows(&fault.kind) && here(&fault.nodes));
+        .filter(|(_, _, fault)| slows(&fault.kind) && includes_node(&fault.nodes));
     let overlaps = faults.filter(|(begin, end, _)| *begin <= call.ended && *end >= from);
     overlaps.map(|(begin, end, _)| end - begin).sum()
 }

@@ -75,11 +75,7 @@ impl fmt::Display for Report {
         }
         match self.violation_count {
             0 => f.write_str("\nno violation"),
-            violated => write!(
-                f,
-                "\n\n{violated} violations ({} shown)",
-                self.violations.len()
-            ),
+            total => write!(f, "\n\n{total} violations ({} shown)", self.violations.len()),
         }
     }
 }
@@ -88,7 +84,7 @@ impl fmt::Display for Report {
 pub(super) struct Findings<'a> {
     history: &'a History,
     checked: BTreeMap<&'static str, usize>,
-    found: BTreeMap<&'static str, usize>,
+    violation_counts: BTreeMap<&'static str, usize>,
     violations: Vec<Violation>,
     notes: Vec<String>,
 }
@@ -98,7 +94,7 @@ impl<'a> Findings<'a> {
         Self {
             history,
             checked: BTreeMap::new(),
-            found: BTreeMap::new(),
+            violation_counts: BTreeMap::new(),
             violations: Vec::new(),
             notes: Vec::new(),
         }
@@ -110,15 +106,12 @@ impl<'a> Findings<'a> {
     }
 
     /// Adds a violation that a checker found.
-    pub(super) fn add_violation(&mut self, checker: &'static str, story: Description) {
-        let found = self.found.entry(checker).or_default();
-        *found += 1;
-        if *found <= DESCRIBED_MAX {
-            let story = story.render(self.history);
-            self.violations.push(Violation {
-                checker,
-                description: story,
-            });
+    pub(super) fn add_violation(&mut self, checker: &'static str, description: Description) {
+        let violation_counts = self.violation_counts.entry(checker).or_default();
+        *violation_counts += 1;
+        if *violation_counts <= DESCRIBED_MAX {
+            let description = description.render(self.history);
+            self.violations.push(Violation { checker, description });
         }
     }
 
@@ -131,7 +124,7 @@ impl<'a> Findings<'a> {
         let count = |checker: &&'static str| (*checker, self.checked.get(checker).copied().unwrap_or(0));
         Report {
             checked: CHECKERS.iter().map(count).collect(),
-            violation_count: self.found.values().sum(),
+            violation_count: self.violation_counts.values().sum(),
             violations: self.violations,
             coverage,
             notes: self.notes,

@@ -19,14 +19,14 @@ pub(super) struct Timeline {
 
 impl Timeline {
     pub(super) fn of(history: &History, options: &CheckOptions) -> Self {
-        let mut answered: Vec<RunNanos> = vec![0];
+        let mut completion_times: Vec<RunNanos> = vec![0];
         let mut end = 0;
         for call in &history.calls {
             end = end.max(call.ended);
             // Ignore reads: a leader with a stalled disk can still serve them, even though it can't commit anything.
-            let reads = call.request.is_read();
-            if !reads && linearizable_revision(call).is_some() {
-                answered.push(call.ended);
+            let is_read = call.request.is_read();
+            if !is_read && linearizable_revision(call).is_some() {
+                completion_times.push(call.ended);
             }
         }
         for stream in &history.watches {
@@ -38,8 +38,8 @@ impl Timeline {
             .faults
             .iter()
             .fold(end, |end, fault| end.max(fault.until.unwrap_or(fault.from)));
-        answered.push(end);
-        answered.sort_unstable();
+        completion_times.push(end);
+        completion_times.sort_unstable();
         let mut faults: Vec<(RunNanos, RunNanos, Fault)> = history
             .faults
             .iter()
@@ -50,12 +50,12 @@ impl Timeline {
         Self {
             end,
             faults,
-            silences: silences(&answered, ns(options.silence_min)),
+            silences: silences(&completion_times, ns(options.silence_min)),
         }
     }
 
     /// Returns true if no fault is active at any time from `from` through `until`.
-    pub(super) fn is_calm(&self, from: RunNanos, until: RunNanos) -> bool {
+    pub(super) fn is_fault_free(&self, from: RunNanos, until: RunNanos) -> bool {
         self.faults_within(from, until).next().is_none()
     }
 
@@ -66,7 +66,7 @@ impl Timeline {
     }
 
     /// Returns when the last fault ended, or `None` if there was none.
-    pub(super) fn last_fault_over(&self) -> Option<RunNanos> {
+    pub(super) fn last_fault_end(&self) -> Option<RunNanos> {
         self.faults.iter().map(|(_, end, _)| *end).max()
     }
 
@@ -78,17 +78,17 @@ impl Timeline {
             return 0;
         }
         let (begin, end, before) = self.silences[after - 1];
-        let whole = before + (end - begin) - self.silences[first].2;
-        whole - from.saturating_sub(self.silences[first].0) - end.saturating_sub(until)
+        let total = before + (end - begin) - self.silences[first].2;
+        total - from.saturating_sub(self.silences[first].0) - end.saturating_sub(until)
     }
 }
 
-fn silences(answered: &[RunNanos], least: u64) -> Vec<(RunNanos, RunNanos, u64)> {
+fn silences(completion_times: &[RunNanos], min_length: u64) -> Vec<(RunNanos, RunNanos, u64)> {
     let mut sum = 0;
     let mut silences = Vec::new();
-    for pair in answered.windows(2) {
+    for pair in completion_times.windows(2) {
         let length = pair[1] - pair[0];
-        if length >= least {
+        if length >= min_length {
             silences.push((pair[0], pair[1], sum));
             sum += length;
         }

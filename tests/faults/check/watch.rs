@@ -20,27 +20,27 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::{Case, Findings};
+use super::{CheckInput, Findings};
 use crate::{
     description::Description,
     history::{Change, Key, Record, Selector, Start, Step, StepKind, WatchStream},
-    replay::{matches, reason_name, same},
+    replay::{is_same_record, matches, reason_name},
 };
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
-    for stream in &case.history.watches {
-        StreamChecker::new(case, stream).run(findings);
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    for stream in &input.history.watches {
+        StreamChecker::new(input, stream).run(findings);
     }
 }
 
 /// Checks a delivered record in isolation and returns the invariant it violates. Falls back to `W8` if the record
 /// itself is valid.
-pub(super) fn violated_invariant(case: &Case<'_>, selector: &Selector, record: &Record) -> &'static str {
-    let version = case.witness.records.changed_at(&record.key, record.mod_revision);
-    match version.and_then(|version| version.shown.as_ref()) {
+pub(super) fn violated_invariant(input: &CheckInput<'_>, selector: &Selector, record: &Record) -> &'static str {
+    let version = input.replay.records.changed_at(&record.key, record.mod_revision);
+    match version.and_then(|version| version.stored.as_ref()) {
         None => "W10",
-        Some(shown) if !same(record, shown) => "W13",
-        Some(shown) if !matches(selector, shown) => "W1",
+        Some(stored) if !is_same_record(record, stored) => "W13",
+        Some(stored) if !matches(selector, stored) => "W1",
         Some(_) => "W8",
     }
 }
@@ -67,14 +67,14 @@ enum ChangeStatus {
 /// The change that a watch step delivered for one record.
 enum DeliveredChange {
     /// A put with the given `mod_revision`, or a removal if `None`.
-    As(Option<i64>),
+    Valid(Option<i64>),
     /// An invalid change, which has already been reported.
     Wrong,
 }
 
 /// The state of the checker while it follows one stream.
 struct StreamChecker<'c, 'a> {
-    case: &'c Case<'a>,
+    input: &'c CheckInput<'a>,
     stream: &'c WatchStream,
     /// The revision up to which the view is complete, or `None` if there is no view yet.
     position: Option<i64>,
@@ -82,56 +82,56 @@ struct StreamChecker<'c, 'a> {
     view: HashMap<&'c str, i64>,
     pending: BTreeMap<&'c str, PendingChange>,
     /// True if this is a resumed stream that hasn't delivered anything yet.
-    resumes: bool,
+    just_resumed: bool,
 }
 
 impl<'c, 'a> StreamChecker<'c, 'a> {
-    fn new(case: &'c Case<'a>, stream: &'c WatchStream) -> Self {
+    fn new(input: &'c CheckInput<'a>, stream: &'c WatchStream) -> Self {
         let position = match stream.start {
             Start::After(revision) => Some(revision),
             Start::Snapshot | Start::Now => None,
         };
         Self {
-            case,
+            input,
             stream,
             position,
             view: HashMap::new(),
             pending: BTreeMap::new(),
-            resumes: position.is_some(),
+            just_resumed: position.is_some(),
         }
     }
 
     fn run(mut self, findings: &mut Findings<'_>) {
-        if self.resumes {
+        if self.just_resumed {
             findings.count_checked("W6", 1);
             findings.count_checked("W12", 1);
         }
-        for (number, step) in self.stream.steps.iter().enumerate() {
-            if step.revision > self.case.witness.last_revision() {
+        for (step_index, step) in self.stream.steps.iter().enumerate() {
+            if step.revision > self.input.replay.last_revision() {
                 // D1 reports revisions beyond the end of the log.
                 return;
             }
             match step.kind {
                 StepKind::Snapshot => self.snapshot(step, findings),
-                StepKind::Changes => self.changes(number, step, findings),
-                StepKind::Progress => self.progress(number, step, findings),
+                StepKind::Changes => self.changes(step_index, step, findings),
+                StepKind::Progress => self.progress(step_index, step, findings),
             }
-            self.resumes = false;
+            self.just_resumed = false;
         }
         for (key, pending) in &self.pending {
-            let story = Description::new(format!(
+            let description = Description::new(format!(
                 "the change to {key} at revision {} was never delivered, although the watch reported a later position",
                 pending.revision
             ));
-            let story = story.step(self.stream, &self.stream.steps[pending.step]);
-            findings.add_violation(pending.missing, self.add_event(pending.revision, story));
+            let description = description.step(self.stream, &self.stream.steps[pending.step]);
+            findings.add_violation(pending.missing, self.add_event(pending.revision, description));
         }
     }
 
-    fn add_event(&self, revision: i64, story: Description) -> Description {
-        match self.case.witness.event_of(revision) {
-            Some((place, _)) => story.event(self.case.witness, place),
-            None => story,
+    fn add_event(&self, revision: i64, description: Description) -> Description {
+        match self.input.replay.event_of(revision) {
+            Some((position, _)) => description.event(self.input.replay, position),
+            None => description,
         }
     }
 
@@ -140,8 +140,8 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
     }
 
     fn snapshot(&mut self, step: &'c Step, findings: &mut Findings<'_>) {
-        let asked_for = self.stream.start == Start::Snapshot && self.position.is_none();
-        if !asked_for && step.reset.is_none() {
+        let was_requested = self.stream.start == Start::Snapshot && self.position.is_none();
+        if !was_requested && step.reset.is_none() {
             self.add_violation("W6", step, "a view was replaced without a reset".into(), findings);
         }
         let other_cluster = step.reset.as_deref() == Some("OTHER_CLUSTER");
@@ -149,7 +149,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             .position
             .filter(|position| step.revision < *position && !other_cluster)
         {
-            let checker = if self.resumes { "W12" } else { "W2" };
+            let checker = if self.just_resumed { "W12" } else { "W2" };
             let problem = format!(
                 "a snapshot at revision {} comes after position {position}",
                 step.revision
@@ -165,23 +165,23 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             .collect();
     }
 
-    fn progress(&mut self, number: usize, step: &'c Step, findings: &mut Findings<'_>) {
+    fn progress(&mut self, step_index: usize, step: &'c Step, findings: &mut Findings<'_>) {
         findings.count_checked("W7", 1);
         if let Some(position) = self.position {
             if step.revision < position {
-                let checker = if self.resumes { "W12" } else { "W7" };
+                let checker = if self.just_resumed { "W12" } else { "W7" };
                 let problem = format!("progress moved backwards from {position} to {}", step.revision);
                 return self.add_violation(checker, step, problem, findings);
             }
-            let missing = if self.resumes { "W6" } else { "W7" };
-            self.add_pending(position, step.revision, number, &BTreeMap::new(), (missing, "W7"));
+            let missing = if self.just_resumed { "W6" } else { "W7" };
+            self.add_pending(position, step.revision, step_index, &BTreeMap::new(), (missing, "W7"));
         }
         if self.stream.start != Start::Snapshot || self.position.is_some() {
             self.position = Some(step.revision);
         }
     }
 
-    fn changes(&mut self, number: usize, step: &'c Step, findings: &mut Findings<'_>) {
+    fn changes(&mut self, step_index: usize, step: &'c Step, findings: &mut Findings<'_>) {
         for checker in ["W1", "W2", "W3", "W10", "W13"] {
             findings.count_checked(checker, step.changes.len());
         }
@@ -197,19 +197,19 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             }
         };
         if step.revision <= position {
-            let checker = if self.resumes { "W12" } else { "W2" };
+            let checker = if self.just_resumed { "W12" } else { "W2" };
             let problem = format!("a step to revision {} follows position {position}", step.revision);
             self.add_violation(checker, step, problem, findings);
         }
-        self.in_order(step, findings);
+        self.check_order(step, findings);
         let mut delivered = BTreeMap::new();
         for change in &step.changes {
-            let came = match self.change(position, step, change, findings) {
-                ChangeStatus::New => DeliveredChange::As(change.put.as_ref().map(|record| record.mod_revision)),
+            let delivery = match self.change(position, step, change, findings) {
+                ChangeStatus::New => DeliveredChange::Valid(change.put.as_ref().map(|record| record.mod_revision)),
                 ChangeStatus::Wrong => DeliveredChange::Wrong,
                 ChangeStatus::Old => continue,
             };
-            if delivered.insert(change.key.as_str(), came).is_some() {
+            if delivered.insert(change.key.as_str(), delivery).is_some() {
                 let problem = format!("{} changes twice in one step", change.key);
                 self.add_violation("W3", step, problem, findings);
             }
@@ -218,19 +218,19 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
                 None => self.view.remove(change.key.as_str()),
             };
         }
-        let missing = if self.resumes { "W6" } else { "W4" };
-        self.add_pending(position, step.revision, number, &delivered, (missing, "W2"));
+        let missing = if self.just_resumed { "W6" } else { "W4" };
+        self.add_pending(position, step.revision, step_index, &delivered, (missing, "W2"));
         self.position = Some(step.revision.max(position));
     }
 
     /// Checks that the changes in a step are sorted by revision, then by key.
-    fn in_order(&self, step: &Step, findings: &mut Findings<'_>) {
-        let wrong = step.changes.windows(2).find(|pair| {
-            let (one, next) = (&pair[0], &pair[1]);
+    fn check_order(&self, step: &Step, findings: &mut Findings<'_>) {
+        let violation = step.changes.windows(2).find(|pair| {
+            let (previous, next) = (&pair[0], &pair[1]);
             // Duplicate keys are reported by W3.
-            one.key != next.key && (one.revision, parts(&one.key)) > (next.revision, parts(&next.key))
+            previous.key != next.key && (previous.revision, parts(&previous.key)) > (next.revision, parts(&next.key))
         });
-        if let Some(pair) = wrong {
+        if let Some(pair) = violation {
             let problem = format!(
                 "{} at revision {} follows {} at revision {}",
                 pair[1].key, pair[1].revision, pair[0].key, pair[0].revision
@@ -245,11 +245,11 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             .put
             .as_ref()
             .map_or(change.revision, |record| record.mod_revision);
-        let wrong = match &change.put {
-            Some(record) => self.wrong_put(step, change, record),
-            None => self.wrong_removal(step, change),
+        let violation = match &change.put {
+            Some(record) => self.put_violation(step, change, record),
+            None => self.removal_violation(step, change),
         };
-        if let Some((checker, problem)) = wrong {
+        if let Some((checker, problem)) = violation {
             self.add_violation(checker, step, problem, findings);
             return ChangeStatus::Wrong;
         }
@@ -258,25 +258,25 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         }
         let key = change.key.as_str();
         let late = self.pending.get(key).filter(|pending| pending.revision == revision);
-        let had_it = self.view.get(key).copied() == change.put.as_ref().map(|record| record.mod_revision);
+        let already_in_view = self.view.get(key).copied() == change.put.as_ref().map(|record| record.mod_revision);
         let (checker, problem) = match late {
             Some(pending) => (pending.late, "arrived too late"),
-            None if self.resumes => ("W12", "is before the requested start"),
-            None if had_it => ("W3", "was delivered twice"),
+            None if self.just_resumed => ("W12", "is before the requested start"),
+            None if already_in_view => ("W3", "was delivered twice"),
             None => ("W2", "is older than the view"),
         };
         if late.is_some() {
             self.pending.remove(key);
         }
         let problem = format!("the change to {key} at revision {revision} {problem}: the position was {position}");
-        let story = self.add_event(revision, Description::new(problem).step(self.stream, step));
-        findings.add_violation(checker, story);
+        let description = self.add_event(revision, Description::new(problem).step(self.stream, step));
+        findings.add_violation(checker, description);
         ChangeStatus::Old
     }
 
-    fn wrong_put(&self, step: &Step, change: &Change, record: &Record) -> Option<(&'static str, String)> {
+    fn put_violation(&self, step: &Step, change: &Change, record: &Record) -> Option<(&'static str, String)> {
         let key = &change.key;
-        match violated_invariant(self.case, &self.stream.selector, record) {
+        match violated_invariant(self.input, &self.stream.selector, record) {
             "W10" => {
                 return Some((
                     "W10",
@@ -284,9 +284,9 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
                 ));
             }
             "W13" => {
-                let version = self.case.witness.records.version_at(key, record.mod_revision)?;
-                let shown = version.shown.as_ref()?;
-                return Some(("W13", format!("{key} should be {:?}", shown.record)));
+                let version = self.input.replay.records.version_at(key, record.mod_revision)?;
+                let stored = version.stored.as_ref()?;
+                return Some(("W13", format!("{key} should be {:?}", stored.record)));
             }
             "W1" => {
                 return Some((
@@ -304,8 +304,8 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
             return Some(("W2", problem));
         }
         // After installing a snapshot, a node sends a diff in which every change carries the step's revision.
-        let is_difference = change.revision == step.revision && record.mod_revision < step.revision;
-        if change.revision != record.mod_revision && !is_difference {
+        let is_snapshot_diff = change.revision == step.revision && record.mod_revision < step.revision;
+        if change.revision != record.mod_revision && !is_snapshot_diff {
             let problem = format!(
                 "the change to {key} at revision {} was delivered with revision {}",
                 record.mod_revision, change.revision
@@ -315,30 +315,31 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         None
     }
 
-    fn wrong_removal(&self, step: &Step, change: &Change) -> Option<(&'static str, String)> {
+    fn removal_violation(&self, step: &Step, change: &Change) -> Option<(&'static str, String)> {
         let (key, revision) = (&change.key, change.revision);
-        let records = &self.case.witness.records;
+        let records = &self.input.replay.records;
         let selected = |version: &crate::replay::Version| {
-            let shown = version.shown.as_ref();
-            shown.is_some_and(|shown| matches(&self.stream.selector, shown))
+            let stored = version.stored.as_ref();
+            stored.is_some_and(|stored| matches(&self.stream.selector, stored))
         };
         let Some(version) = records.changed_at(key, revision) else {
-            let is_difference = revision == step.revision && change.reason.as_deref().is_none_or(|it| it == LEFT);
+            let is_snapshot_diff =
+                revision == step.revision && change.reason.as_deref().is_none_or(|it| it == LEFT_SELECTOR);
             let is_gone = records
                 .version_at(key, revision)
                 .is_some_and(|version| !selected(version));
-            let known = is_difference && is_gone;
-            return (!known).then(|| ("W10", format!("the log does not remove {key} at revision {revision}")));
+            let is_valid = is_snapshot_diff && is_gone;
+            return (!is_valid).then(|| ("W10", format!("the log does not remove {key} at revision {revision}")));
         };
         if selected(version) {
             return Some(("W10", format!("the log does not remove {key} at revision {revision}")));
         }
-        let reason = match &version.shown {
-            Some(_) => Some(LEFT),
+        let reason = match &version.stored {
+            Some(_) => Some(LEFT_SELECTOR),
             None => version.reason.map(reason_name),
         };
-        let told = change.reason.as_deref();
-        (told.is_some() && told != reason).then(|| {
+        let reported = change.reason.as_deref();
+        (reported.is_some() && reported != reason).then(|| {
             (
                 "W13",
                 format!("wrong removal reason for {key} at revision {revision}: expected {reason:?}"),
@@ -355,20 +356,20 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         delivered: &BTreeMap<&str, DeliveredChange>,
         (missing, late): (&'static str, &'static str),
     ) {
-        let records = &self.case.witness.records;
+        let records = &self.input.replay.records;
         let selector = &self.stream.selector;
-        let standing = |key: &str, revision: i64| {
-            let shown = records.at(key, revision).filter(|shown| matches(selector, shown));
-            shown.map(|shown| shown.record.mod_revision)
+        let visible_version = |key: &str, revision: i64| {
+            let stored = records.at(key, revision).filter(|stored| matches(selector, stored));
+            stored.map(|stored| stored.record.mod_revision)
         };
         for (revision, key) in records.changed_between(selector, after, through) {
-            let (before, now) = (standing(key, after), standing(key, through));
+            let (before, now) = (visible_version(key, after), visible_version(key, through));
             match delivered.get(key.as_str()) {
                 // Already reported as wrong, so don't report it as missing too.
                 Some(DeliveredChange::Wrong) => continue,
-                Some(DeliveredChange::As(came)) if *came == now => continue,
+                Some(DeliveredChange::Valid(delivery)) if *delivery == now => continue,
                 None if before.is_none() && now.is_none() => continue,
-                Some(DeliveredChange::As(_)) | None => {}
+                Some(DeliveredChange::Valid(_)) | None => {}
             }
             // If other changes of the same revision were delivered, the revision was split.
             let split = delivered
@@ -386,7 +387,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
     }
 }
 
-const LEFT: &str = "LEFT_SELECTOR";
+const LEFT_SELECTOR: &str = "LEFT_SELECTOR";
 
 /// Splits a key into its components. Keys sort by component, not as plain strings.
 fn parts(key: &Key) -> Vec<&str> {

@@ -16,7 +16,7 @@ pub fn digest(instance: &Instance) -> u64 {
     for (name, value) in instance.spec.metadata.iter() {
         [name, value].into_iter().for_each(|text| hash_text(&mut hash, text));
     }
-    number(hash)
+    truncated_hash(hash)
 }
 
 /// Hashes a string with a length prefix, so that the boundaries between strings are unambiguous.
@@ -26,11 +26,11 @@ pub(super) fn hash_text(hash: &mut Sha256, text: &str) {
 }
 
 /// Returns the first eight bytes (big-endian) of the hash; never 0.
-pub(super) fn number(hash: Sha256) -> u64 {
+pub(super) fn truncated_hash(hash: Sha256) -> u64 {
     let bytes = hash.finalize();
     let first = bytes
         .iter()
         .take(8)
-        .fold(0, |number, byte| number << 8 | u64::from(*byte));
+        .fold(0, |value, byte| value << 8 | u64::from(*byte));
     first.max(1)
 }

@@ -30,7 +30,7 @@ pub struct History {
     /// Updates to each node's synced index, in chronological order.
     pub durable: Vec<Durable>,
     /// True if the last line was incomplete, e.g. because the recorder was killed. All earlier lines are included.
-    pub cut_short: bool,
+    pub truncated: bool,
 }
 
 /// An error while reading a history.
@@ -73,7 +73,7 @@ impl History {
             logs: Vec::new(),
             hashes: Vec::new(),
             durable: Vec::new(),
-            cut_short: false,
+            truncated: false,
         }
     }
 
@@ -105,7 +105,7 @@ impl History {
             Event::Sample(sample) => self.samples.push(sample),
             Event::Log(record) => self.logs.push(record),
             Event::StateHash(hash) => self.hashes.push(hash),
-            Event::Durable(fact) => self.durable.push(fact),
+            Event::Durable(durable) => self.durable.push(durable),
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ impl History {
             if lines.read_until(b'\n', &mut text).map_err(&io)? == 0 {
                 break;
             }
-            let whole = text.ends_with(b"\n");
+            let is_terminated = text.ends_with(b"\n");
             let trimmed = text.trim_ascii();
             if trimmed.is_empty() || trimmed.starts_with(b"#") {
                 continue;
@@ -140,7 +140,7 @@ impl History {
                 (Ok(Event::Run(run)), None) => history = Some(Self::new(run)),
                 (Ok(event), Some(history)) => history.add(event)?,
                 (Ok(_), None) => return Err(HistoryError::Run),
-                (Err(_), Some(history)) if !whole => history.cut_short = true,
+                (Err(_), Some(history)) if !is_terminated => history.truncated = true,
                 (Err(source), _) => return Err(HistoryError::Line { line, source }),
             }
         }
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn history_survives_write_and_read() {
         let history = read(&format!("{RUN}\n# comment\n\n{GRANT}\n")).unwrap();
-        assert_eq!((history.calls.len(), history.cut_short), (1, false));
+        assert_eq!((history.calls.len(), history.truncated), (1, false));
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("history.jsonl");
         history.write(&path).unwrap();
@@ -210,9 +210,9 @@ mod tests {
     #[test]
     fn incomplete_last_line_sets_cut_short() {
         let history = read(&format!("{RUN}\n{GRANT}\n{}", &GRANT[..40])).unwrap();
-        assert_eq!((history.calls.len(), history.cut_short), (1, true));
+        assert_eq!((history.calls.len(), history.truncated), (1, true));
         let history = read(&format!("{RUN}\n{GRANT}")).unwrap();
-        assert_eq!((history.calls.len(), history.cut_short), (1, false));
+        assert_eq!((history.calls.len(), history.truncated), (1, false));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use roster::{
 };
 use sha2::{Digest as _, Sha256};
 
-use super::digest::{hash_text, number};
+use super::digest::{hash_text, truncated_hash};
 
 /// A field of a request: its name and its value.
 pub type RequestField = (&'static str, String);
@@ -19,23 +19,23 @@ pub type RequestField = (&'static str, String);
 #[must_use]
 pub fn request_digest(instances: impl IntoIterator<Item = Vec<RequestField>>) -> u64 {
     let mut hash = Sha256::new();
-    for mut parts in instances {
-        parts.sort_unstable();
-        hash.update((parts.len() as u64).to_be_bytes());
-        for text in parts.iter().flat_map(|(name, value)| [*name, value.as_str()]) {
+    for mut fields in instances {
+        fields.sort_unstable();
+        hash.update((fields.len() as u64).to_be_bytes());
+        for text in fields.iter().flat_map(|(name, value)| [*name, value.as_str()]) {
             hash_text(&mut hash, text);
         }
     }
-    number(hash)
+    truncated_hash(hash)
 }
 
-/// Returns the [`request_digest`] of a command in the log, or 0 if the command doesn't set any instance fields.
+/// Returns the request digest of a command in the log, or 0 if the command doesn't set any instance fields.
 #[must_use]
 pub fn command_digest(command: &Command) -> u64 {
     match command {
-        Command::Register(register) => request_digest([of_instance(&register.instance)]),
-        Command::BatchRegister(batch) => request_digest(batch.instances.iter().map(of_instance)),
-        Command::Update(update) => request_digest([of_update(update)]),
+        Command::Register(register) => request_digest([instance_fields(&register.instance)]),
+        Command::BatchRegister(batch) => request_digest(batch.instances.iter().map(instance_fields)),
+        Command::Update(update) => request_digest([update_fields(update)]),
         Command::Deregister(_)
         | Command::GrantLease { .. }
         | Command::RevokeLease { .. }
@@ -44,8 +44,8 @@ pub fn command_digest(command: &Command) -> u64 {
     }
 }
 
-fn of_instance(spec: &InstanceSpec) -> Vec<RequestField> {
-    let mut parts = vec![
+fn instance_fields(spec: &InstanceSpec) -> Vec<RequestField> {
+    let mut fields = vec![
         ("key", spec.key.to_string()),
         ("address", spec.address.to_string()),
         ("weight", spec.weight.to_string()),
@@ -55,39 +55,39 @@ fn of_instance(spec: &InstanceSpec) -> Vec<RequestField> {
         ("status", spec.status.name().to_owned()),
         ("incarnation", spec.incarnation.0.to_string()),
     ];
-    parts.extend(spec.ports.iter().map(|port| ("port", format!("{port:?}"))));
-    parts.extend(spec.tags.iter().map(|tag| ("tag", tag.to_string())));
-    parts.extend(
+    fields.extend(spec.ports.iter().map(|port| ("port", format!("{port:?}"))));
+    fields.extend(spec.tags.iter().map(|tag| ("tag", tag.to_string())));
+    fields.extend(
         spec.metadata
             .iter()
             .map(|(name, value)| ("metadata", format!("{name}={value}"))),
     );
-    parts
+    fields
 }
 
-fn of_update(update: &Update) -> Vec<RequestField> {
-    let mut parts = vec![
+fn update_fields(update: &Update) -> Vec<RequestField> {
+    let mut fields = vec![
         ("key", update.key.to_string()),
         ("incarnation", update.incarnation.0.to_string()),
     ];
-    parts.extend(update.status.map(|it| ("status", it.name().to_owned())));
-    parts.extend(update.weight.map(|weight| ("weight", weight.to_string())));
-    parts.extend(update.version.clone().map(|version| ("version", version)));
-    parts.extend(update.add_tags.iter().map(|tag| ("add tag", tag.clone())));
-    parts.extend(update.remove_tags.iter().map(|tag| ("remove tag", tag.clone())));
-    parts.extend(
+    fields.extend(update.status.map(|it| ("status", it.name().to_owned())));
+    fields.extend(update.weight.map(|weight| ("weight", weight.to_string())));
+    fields.extend(update.version.clone().map(|version| ("version", version)));
+    fields.extend(update.add_tags.iter().map(|tag| ("add tag", tag.clone())));
+    fields.extend(update.remove_tags.iter().map(|tag| ("remove tag", tag.clone())));
+    fields.extend(
         update
             .set_metadata
             .iter()
             .map(|(name, value)| ("metadata", format!("{name}={value}"))),
     );
-    parts.extend(
+    fields.extend(
         update
             .remove_metadata
             .iter()
             .map(|name| ("remove metadata", name.clone())),
     );
-    parts
+    fields
 }
 
 #[cfg(test)]
@@ -96,14 +96,20 @@ mod tests {
 
     #[test]
     fn digest_ignores_order_of_fields() {
-        let part = |name, value: &str| (name, value.to_owned());
-        let one = request_digest([vec![part("zone", "a"), part("weight", "1")]]);
-        assert_eq!(request_digest([vec![part("weight", "1"), part("zone", "a")]]), one);
-        assert_ne!(request_digest([vec![part("weight", "1")]]), one);
-        assert_ne!(request_digest([vec![part("weight", "1"), part("zone", "b")]]), one);
+        let field = |name, value: &str| (name, value.to_owned());
+        let baseline = request_digest([vec![field("zone", "a"), field("weight", "1")]]);
+        assert_eq!(
+            request_digest([vec![field("weight", "1"), field("zone", "a")]]),
+            baseline
+        );
+        assert_ne!(request_digest([vec![field("weight", "1")]]), baseline);
         assert_ne!(
-            request_digest([vec![part("zone", "a")], vec![part("weight", "1")]]),
-            one
+            request_digest([vec![field("weight", "1"), field("zone", "b")]]),
+            baseline
+        );
+        assert_ne!(
+            request_digest([vec![field("zone", "a")], vec![field("weight", "1")]]),
+            baseline
         );
     }
 }

@@ -94,7 +94,7 @@ fn command(request: &Request) -> Result<Command, String> {
             version: None,
             add_tags: BTreeSet::new(),
             remove_tags: BTreeSet::new(),
-            set_metadata: marked(mark),
+            set_metadata: metadata_with_mark(mark),
             remove_metadata: BTreeSet::new(),
             expected_mod_revision: expected.map(revision),
             incarnation: Incarnation(incarnation.unsigned_abs()),
@@ -126,7 +126,7 @@ fn revision(revision: i64) -> Revision {
     Revision(revision.unsigned_abs())
 }
 
-fn marked(mark: &str) -> BTreeMap<String, String> {
+fn metadata_with_mark(mark: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(MARK.to_owned(), mark.to_owned())])
 }
 
@@ -154,7 +154,7 @@ fn spec(key: &str, incarnation: i64, mark: &str) -> Result<InstanceSpec, String>
         zone: Default::default(),
         version: Default::default(),
         tags: Tags::default(),
-        metadata: marked(mark).into_iter().collect(),
+        metadata: metadata_with_mark(mark).into_iter().collect(),
         status: Status::Up,
         incarnation: Incarnation(incarnation.unsigned_abs()),
     })
@@ -165,11 +165,11 @@ fn parse_key(text: &str) -> Result<InstanceKey, String> {
     let [namespace, service, id] = parts[..] else {
         return Err(format!("invalid key {text:?}: expected namespace/service/id"));
     };
-    let wrong = |error: roster::model::NameError| format!("{text:?}: {error}");
+    let describe_error = |error: roster::model::NameError| format!("{text:?}: {error}");
     Ok(InstanceKey::new(
-        Namespace::parse(namespace).map_err(wrong)?,
-        ServiceName::parse(service).map_err(wrong)?,
-        InstanceId::parse(id).map_err(wrong)?,
+        Namespace::parse(namespace).map_err(describe_error)?,
+        ServiceName::parse(service).map_err(describe_error)?,
+        InstanceId::parse(id).map_err(describe_error)?,
     ))
 }
 

@@ -17,20 +17,20 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     Event, EventKind, ExpectedRecord, LeaseEnd, LogReplay, RecordChange, ReplayOptions, Version, decode,
-    lease_model::LeaseModel, naive::NaiveModel, remembered::Remembered,
+    dedup::DedupTable, lease_model::LeaseModel, naive::NaiveModel,
 };
 use crate::history::{Hold, Key, NodeLog, Payload, Request, command_digest};
 
 /// The state of the replay.
-struct Fold<'w> {
-    witness: &'w mut LogReplay,
+struct Replayer<'w> {
+    replay: &'w mut LogReplay,
     registry: Registry,
     naive: Option<NaiveModel>,
     naive_steps_left: u64,
     leases: LeaseModel,
-    remembered: Remembered,
+    dedup: DedupTable,
     /// The current records. Each `Arc` is shared between one change's `after` and the next change's `before`.
-    shown: HashMap<Key, Arc<ExpectedRecord>>,
+    stored: HashMap<Key, Arc<ExpectedRecord>>,
 }
 
 /// The replay's progress through a single log entry.
@@ -40,39 +40,47 @@ struct Cursor {
     clock_ns: u64,
     /// The registry's revision before the next event.
     revision: i64,
-    record_revision: i64,
+    entry_revision: i64,
     changes: BTreeMap<i64, Vec<Change>>,
 }
 
 /// Replays the log, computing the content hash at each of `hash_indexes`.
-pub(super) fn fold(log: &[&NodeLog], asked: &BTreeSet<u64>, options: ReplayOptions, replay: &mut LogReplay) {
-    let mut fold = Fold {
-        witness: replay,
+pub(super) fn fold(log: &[&NodeLog], hash_indexes: &BTreeSet<u64>, options: ReplayOptions, replay: &mut LogReplay) {
+    let mut replayer = Replayer {
+        replay,
         registry: Registry::new(),
         naive: Some(NaiveModel::new(Settings::default())),
         naive_steps_left: options.naive_steps_max,
         leases: LeaseModel::default(),
-        remembered: Remembered::default(),
-        shown: HashMap::new(),
+        dedup: DedupTable::default(),
+        stored: HashMap::new(),
     };
-    for record in log {
-        fold.witness.log_records += 1;
-        if fold.witness.terms.last().is_none_or(|(_, term)| *term < record.term) {
-            fold.witness.terms.push((record.index, record.term));
+    for log_entry in log {
+        replayer.replay.log_entries += 1;
+        if replayer
+            .replay
+            .terms
+            .last()
+            .is_none_or(|(_, term)| *term < log_entry.term)
+        {
+            replayer.replay.terms.push((log_entry.index, log_entry.term));
         }
-        if let Payload::Entry(entry) = &record.payload {
+        if let Payload::Entry(entry) = &log_entry.payload {
             match decode::entry(entry) {
-                Ok(entry) => fold.entry(record, &entry),
+                Ok(entry) => replayer.entry(log_entry, &entry),
                 Err(problem) => {
-                    let story = format!("{}: can't decode log entry {}: {problem}", record.node, record.index);
-                    fold.witness.flaw("I1", story);
+                    let description = format!(
+                        "{}: can't decode log entry {}: {problem}",
+                        log_entry.node, log_entry.index
+                    );
+                    replayer.replay.add_violation("I1", description);
                     return;
                 }
             }
         }
-        if asked.contains(&record.index) {
-            let hash = content_hash(fold.registry.state());
-            fold.witness.hashes.insert(record.index, hash);
+        if hash_indexes.contains(&log_entry.index) {
+            let hash = content_hash(replayer.registry.state());
+            replayer.replay.hashes.insert(log_entry.index, hash);
         }
     }
 }
@@ -82,11 +90,11 @@ fn content_hash(state: &State) -> String {
     state_hash(state).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-impl Fold<'_> {
-    fn entry(&mut self, record: &NodeLog, entry: &Entry) {
+impl Replayer<'_> {
+    fn entry(&mut self, log_entry: &NodeLog, entry: &Entry) {
         let before = self.registry.state().revision().as_i64();
         let applied = self.registry.apply(entry);
-        self.compare(LogIndex(record.index), entry, &applied);
+        self.compare_with_naive_model(LogIndex(log_entry.index), entry, &applied);
         let mut changes: BTreeMap<i64, Vec<Change>> = BTreeMap::new();
         for change in &applied.changes {
             changes
@@ -95,14 +103,14 @@ impl Fold<'_> {
                 .push(change.clone());
         }
         let mut cursor = Cursor {
-            index: record.index,
-            term: record.term,
+            index: log_entry.index,
+            term: log_entry.term,
             clock_ns: self.leases.advance(entry.stamp.0),
             revision: before,
-            record_revision: applied.revision.as_i64(),
+            entry_revision: applied.revision.as_i64(),
             changes,
         };
-        self.remembered.forget(cursor.clock_ns);
+        self.dedup.evict(cursor.clock_ns);
         self.renewals(&mut cursor, entry, &applied);
         for id in self.leases.due() {
             self.expire(&mut cursor, id);
@@ -110,28 +118,28 @@ impl Fold<'_> {
         for (request, reply) in entry.requests.iter().zip(&applied.replies) {
             self.command(&mut cursor, request, reply);
         }
-        if cursor.revision != cursor.record_revision || !cursor.changes.is_empty() {
-            let story = format!(
+        if cursor.revision != cursor.entry_revision || !cursor.changes.is_empty() {
+            let description = format!(
                 "entry {}: the registry is at revision {}, but leases and commands lead to {}; nothing explains the \
                  changes at {:?}",
-                record.index,
-                cursor.record_revision,
+                log_entry.index,
+                cursor.entry_revision,
                 cursor.revision,
                 cursor.changes.keys().collect::<Vec<_>>(),
             );
-            self.witness.flaw("L4", story);
+            self.replay.add_violation("L4", description);
         }
     }
 
     /// Checks that the naive model produces the same result as the registry, until the model's step budget runs out.
-    fn compare(&mut self, index: LogIndex, entry: &Entry, applied: &Applied) {
+    fn compare_with_naive_model(&mut self, index: LogIndex, entry: &Entry, applied: &Applied) {
         let state = self.registry.state();
-        let content = (state.instance_count() + state.lease_count()) as u64 + 8;
-        let questions = (entry.requests.len() + entry.renewals.len() + applied.changes.len()) as u64 + 1;
-        let naive_steps = content.saturating_mul(questions);
+        let state_size = (state.instance_count() + state.lease_count()) as u64 + 8;
+        let operations = (entry.requests.len() + entry.renewals.len() + applied.changes.len()) as u64 + 1;
+        let naive_steps = state_size.saturating_mul(operations);
         let Some(naive) = &mut self.naive else { return };
         if naive_steps > self.naive_steps_left {
-            self.witness.notes.push(format!(
+            self.replay.notes.push(format!(
                 "the naive model stopped before entry {index} because it reached its limit"
             ));
             self.naive = None;
@@ -139,12 +147,12 @@ impl Fold<'_> {
         }
         self.naive_steps_left -= naive_steps;
         let expected = naive.apply(entry);
-        if expected != without_problems(applied) {
-            let story = format!(
+        if expected != normalize_field_problems(applied) {
+            let description = format!(
                 "the registry and the naive model disagree about entry {index}:\n  registry: {applied:?}\n  naive: \
                  {expected:?}"
             );
-            self.witness.flaw("I1", story);
+            self.replay.add_violation("I1", description);
             self.naive = None;
         }
     }
@@ -153,80 +161,80 @@ impl Fold<'_> {
         if entry.renewals.is_empty() {
             return;
         }
-        let position = self.witness.end() + 1;
+        let position = self.replay.end() + 1;
         let mut results = Vec::with_capacity(entry.renewals.len());
         for (id, renewal) in entry.renewals.iter().zip(&applied.renewals) {
-            let known = self.leases.renew(id.0, None);
-            match known {
-                Some(ttl_ms) => self.witness.leases.renewed(id.as_i64(), position, ttl_ms),
-                None => self.witness.leases.refused(id.as_i64(), position),
+            let model_ttl_ms = self.leases.renew(id.0, None);
+            match model_ttl_ms {
+                Some(ttl_ms) => self.replay.leases.renewed(id.as_i64(), position, ttl_ms),
+                None => self.replay.leases.refused(id.as_i64(), position),
             }
-            if known.is_some() != matches!(renewal, RenewalOutcome::Renewed { .. }) {
-                let story = format!(
+            if model_ttl_ms.is_some() != matches!(renewal, RenewalOutcome::Renewed { .. }) {
+                let description = format!(
                     "entry {}: the renewal of lease {id} returned {renewal:?}, but the lease should{} exist",
                     cursor.index,
-                    if known.is_some() { "" } else { " not" },
+                    if model_ttl_ms.is_some() { "" } else { " not" },
                 );
-                self.witness.flaw("L3", story);
+                self.replay.add_violation("L3", description);
             }
             results.push((id.as_i64(), *renewal));
         }
-        self.event(cursor, EventKind::Renewals(results), cursor.revision);
+        self.push_event(cursor, EventKind::Renewals(results), cursor.revision);
     }
 
     fn expire(&mut self, cursor: &mut Cursor, id: u64) {
         let revision = cursor.revision + 1;
-        let position = self.witness.end() + 1;
+        let position = self.replay.end() + 1;
         let lease = i64::try_from(id).unwrap_or(i64::MAX);
-        self.witness.leases.ended(lease, position, LeaseEnd::Expired);
-        self.end(cursor, id, revision);
-        self.event(cursor, EventKind::Expired(lease), revision);
+        self.replay.leases.ended(lease, position, LeaseEnd::Expired);
+        self.end_lease(cursor, id, revision);
+        self.push_event(cursor, EventKind::Expired(lease), revision);
     }
 
     /// Ends a lease in the lease model, and checks that `revision` removes exactly the instances attached to the lease.
-    fn end(&mut self, cursor: &Cursor, id: u64, revision: i64) {
+    fn end_lease(&mut self, cursor: &Cursor, id: u64, revision: i64) {
         let held = self.leases.end(id).unwrap_or_default();
-        let gone: BTreeSet<Key> = cursor.changes.get(&revision).map_or_else(BTreeSet::new, |changes| {
+        let removed_keys: BTreeSet<Key> = cursor.changes.get(&revision).map_or_else(BTreeSet::new, |changes| {
             let removed = changes.iter().filter(|change| change.after.is_none());
             removed.map(|change| change.key().to_string()).collect()
         });
-        if held != gone {
-            let story = format!(
-                "entry {}: lease {id} ended at revision {revision} and held {held:?}, but {gone:?} were removed",
+        if held != removed_keys {
+            let description = format!(
+                "entry {}: lease {id} ended at revision {revision} holding {held:?}, but {removed_keys:?} were removed",
                 cursor.index
             );
-            self.witness.flaw("L4", story);
+            self.replay.add_violation("L4", description);
         }
     }
 
     #[allow(clippy::too_many_lines, reason = "one arm for each outcome")]
     fn command(&mut self, cursor: &mut Cursor, requested: &registry::Request, reply: &CommandReply) {
         let revision = reply.revision.as_i64();
-        let position = self.witness.end() + 1;
+        let position = self.replay.end() + 1;
         let Some(request) = decode::command_to_request(&requested.command) else {
             cursor.revision = revision;
             return;
         };
-        let first_attempt = |id| self.remembered.first_attempt(id, cursor.clock_ns, position);
-        let repeats = requested.id.and_then(first_attempt);
-        let what = |request: Request| EventKind::Command {
+        let first_attempt = |id| self.dedup.first_attempt(id, cursor.clock_ns, position);
+        let duplicate_of = requested.id.and_then(first_attempt);
+        let kind = |request: Request| EventKind::Command {
             request_digest: command_digest(&requested.command),
             request: Box::new(request),
             reply: Box::new(reply.clone()),
             request_id: requested.id,
-            repeats,
+            duplicate_of,
         };
-        if repeats.is_some() && revision <= cursor.revision {
+        if duplicate_of.is_some() && revision <= cursor.revision {
             // A deduplicated retry gets the first attempt's outcome and revision. Its only effect is to renew the
             // lease.
-            self.renew_repeated(position, &request, reply);
-            return self.event(cursor, what(request), cursor.revision);
+            self.renew_for_duplicate(position, &request, reply);
+            return self.push_event(cursor, kind(request), cursor.revision);
         }
-        let mut moved = false;
+        let mut creates_revision = false;
         match &reply.result {
             Err(_) => {}
             Ok(Outcome::Registered { instance, effect }) => {
-                moved = *effect != RegisterEffect::Unchanged;
+                creates_revision = *effect != RegisterEffect::Unchanged;
                 if let Some((id, ttl)) = instance.lease {
                     let own = matches!(
                         request,
@@ -235,14 +243,14 @@ impl Fold<'_> {
                             ..
                         }
                     );
-                    self.hold(position, id.0, own, ttl.as_ms());
+                    self.grant_or_renew(position, id.0, own, ttl.as_ms());
                     self.move_to_lease(position, &instance.spec.key.to_string(), Some(id.0));
                 } else {
                     self.move_to_lease(position, &instance.spec.key.to_string(), None);
                 }
             }
             Ok(Outcome::BatchRegistered { changed }) => {
-                moved = *changed;
+                creates_revision = *changed;
                 if let Request::BatchRegister { keys, hold, .. } = &request {
                     let lease = if let Hold::Lease(id) = hold {
                         Some(id.unsigned_abs())
@@ -252,46 +260,46 @@ impl Fold<'_> {
                     if let Some(id) = lease
                         && let Some(ttl_ms) = self.leases.renew(id, None)
                     {
-                        self.witness.leases.renewed(to_i64(id), position, ttl_ms);
+                        self.replay.leases.renewed(to_i64(id), position, ttl_ms);
                     }
                     for key in keys {
                         self.move_to_lease(position, key, lease);
                     }
                 }
             }
-            Ok(Outcome::Updated { changed, .. }) => moved = *changed,
+            Ok(Outcome::Updated { changed, .. }) => creates_revision = *changed,
             Ok(Outcome::Deregistered { existed }) => {
-                moved = *existed;
+                creates_revision = *existed;
                 if let (true, Request::Deregister { key, .. }) = (existed, &request) {
                     self.move_to_lease(position, key, None);
                 }
             }
             Ok(Outcome::Granted(lease)) => {
-                moved = !self.leases.is_live(lease.lease_id.0);
-                self.hold(position, lease.lease_id.0, false, lease.ttl.as_ms());
+                creates_revision = !self.leases.is_live(lease.lease_id.0);
+                self.grant_or_renew(position, lease.lease_id.0, false, lease.ttl.as_ms());
             }
             Ok(Outcome::Revoked { existed, .. }) => {
-                moved = *existed;
+                creates_revision = *existed;
                 if let (true, Request::Revoke { lease }) = (existed, &request) {
-                    self.witness.leases.ended(*lease, position, LeaseEnd::Revoked);
-                    self.end(cursor, lease.unsigned_abs(), revision);
+                    self.replay.leases.ended(*lease, position, LeaseEnd::Revoked);
+                    self.end_lease(cursor, lease.unsigned_abs(), revision);
                 }
             }
             Ok(Outcome::FormatSet { .. } | Outcome::SettingsChanged(_)) => {}
         }
-        let expected = cursor.revision + i64::from(moved);
+        let expected = cursor.revision + i64::from(creates_revision);
         if revision != expected {
-            let story = format!(
+            let description = format!(
                 "entry {}: {request:?} led to revision {revision} instead of {expected}",
                 cursor.index
             );
-            self.witness.flaw("I1", story);
+            self.replay.add_violation("I1", description);
         }
-        self.event(cursor, what(request), revision);
+        self.push_event(cursor, kind(request), revision);
     }
 
     /// Renews the lease that a deduplicated retry refers to, if the lease still exists.
-    fn renew_repeated(&mut self, position: usize, request: &Request, reply: &CommandReply) {
+    fn renew_for_duplicate(&mut self, position: usize, request: &Request, reply: &CommandReply) {
         let lease = match (&reply.result, request) {
             (Ok(Outcome::Registered { instance, .. }), _) => instance.lease.map(|(id, _)| id.0),
             (Ok(Outcome::Granted(lease)), _) => Some(lease.lease_id.0),
@@ -306,72 +314,76 @@ impl Fold<'_> {
         if let Some(id) = lease
             && let Some(ttl_ms) = self.leases.renew(id, None)
         {
-            self.witness.leases.renewed(to_i64(id), position, ttl_ms);
+            self.replay.leases.renewed(to_i64(id), position, ttl_ms);
         }
     }
 
     /// Grants a lease, or renews it with this TTL.
-    fn hold(&mut self, position: usize, id: u64, own: bool, ttl_ms: u64) {
+    fn grant_or_renew(&mut self, position: usize, id: u64, own: bool, ttl_ms: u64) {
         if self.leases.renew(id, Some(ttl_ms)).is_some() {
-            self.witness.leases.renewed(to_i64(id), position, ttl_ms);
+            self.replay.leases.renewed(to_i64(id), position, ttl_ms);
         } else {
             self.leases.grant(id, own, ttl_ms);
-            self.witness.leases.begin(to_i64(id), own, position, ttl_ms);
+            self.replay.leases.begin(to_i64(id), own, position, ttl_ms);
         }
     }
 
     /// Detaches a record from its current lease and attaches it to the lease `to`, if any.
     fn move_to_lease(&mut self, position: usize, key: &Key, to: Option<u64>) {
-        let from = self.shown.get(key).map_or(0, |shown| shown.record.lease).unsigned_abs();
+        let from = self
+            .stored
+            .get(key)
+            .map_or(0, |stored| stored.record.lease)
+            .unsigned_abs();
         if from != 0 && Some(from) != to && self.leases.detach(from, key) {
-            self.witness.leases.ended(to_i64(from), position, LeaseEnd::Released);
+            self.replay.leases.ended(to_i64(from), position, LeaseEnd::Released);
         }
         if let Some(to) = to {
-            if self.leases.is_own(to) && self.leases.held(to) > 0 && from != to {
-                let story = format!("dedicated lease {to} holds a second instance, {key}");
-                self.witness.flaw("L5", story);
+            if self.leases.is_own(to) && self.leases.instance_count(to) > 0 && from != to {
+                let description = format!("dedicated lease {to} holds a second instance, {key}");
+                self.replay.add_violation("L5", description);
             }
             self.leases.attach(to, key);
         }
     }
 
     /// Appends the next event, with the changes of its revision.
-    fn event(&mut self, cursor: &mut Cursor, what: EventKind, revision: i64) {
+    fn push_event(&mut self, cursor: &mut Cursor, kind: EventKind, revision: i64) {
         let changes = cursor.changes.remove(&revision).unwrap_or_default();
         let changes = changes
             .into_iter()
-            .map(|change| self.changed(revision, &change))
+            .map(|change| self.record_change(revision, &change))
             .collect();
         cursor.revision = revision;
-        self.witness.push(Event {
+        self.replay.push(Event {
             index: cursor.index,
             term: cursor.term,
             clock_ns: cursor.clock_ns,
             revision,
-            record_revision: cursor.record_revision,
-            what,
+            entry_revision: cursor.entry_revision,
+            kind,
             changes,
         });
     }
 
-    fn changed(&mut self, revision: i64, change: &Change) -> RecordChange {
+    fn record_change(&mut self, revision: i64, change: &Change) -> RecordChange {
         let key = change.key().to_string();
         let after = change.after.as_ref().map(ExpectedRecord::of);
         let before = match &after {
-            Some(after) => self.shown.insert(key.clone(), Arc::clone(after)),
-            None => self.shown.remove(&key),
+            Some(after) => self.stored.insert(key.clone(), Arc::clone(after)),
+            None => self.stored.remove(&key),
         };
         let version = Version {
             revision,
-            shown: after.clone(),
+            stored: after.clone(),
             reason: change.reason,
         };
-        self.witness.records.add(&key, version);
+        self.replay.records.add(&key, version);
         if let Some(after) = &after {
             let lease = after.record.lease;
             if lease != 0 && !self.leases.is_live(lease.unsigned_abs()) {
-                let story = format!("at revision {revision}, {key} has lease {lease}, which does not exist");
-                self.witness.flaw("L5", story);
+                let description = format!("at revision {revision}, {key} has lease {lease}, which does not exist");
+                self.replay.add_violation("L5", description);
             }
         }
         RecordChange {
@@ -384,7 +396,7 @@ impl Fold<'_> {
 }
 
 /// Normalizes the `problem` in `InvalidField` rejections, because the naive model doesn't distinguish between problems.
-fn without_problems(applied: &Applied) -> Applied {
+fn normalize_field_problems(applied: &Applied) -> Applied {
     let mut applied = applied.clone();
     for reply in &mut applied.replies {
         if let Err(Rejection::InvalidField { problem, .. }) = &mut reply.result {

@@ -8,7 +8,7 @@ use roster::registry::REMOVALS_PER_ENTRY;
 use crate::history::Key;
 
 #[derive(Debug)]
-struct Live {
+struct LiveLease {
     own: bool,
     ttl_ms: u64,
     deadline_ns: u64,
@@ -19,7 +19,7 @@ struct Live {
 #[derive(Debug, Default)]
 pub(super) struct LeaseModel {
     clock_ns: u64,
-    live: BTreeMap<u64, Live>,
+    live: BTreeMap<u64, LiveLease>,
     due: BTreeSet<(u64, u64)>,
 }
 
@@ -39,7 +39,7 @@ impl LeaseModel {
     }
 
     /// Returns the number of instances that a lease holds.
-    pub(super) fn held(&self, id: u64) -> usize {
+    pub(super) fn instance_count(&self, id: u64) -> usize {
         self.live.get(&id).map_or(0, |lease| lease.keys.len())
     }
 
@@ -57,7 +57,7 @@ impl LeaseModel {
     /// Grants a lease.
     pub(super) fn grant(&mut self, id: u64, own: bool, ttl_ms: u64) {
         let deadline_ns = self.clock_ns.saturating_add(ttl_ms.saturating_mul(1_000_000));
-        let lease = Live {
+        let lease = LiveLease {
             own,
             ttl_ms,
             deadline_ns,
@@ -96,14 +96,14 @@ impl LeaseModel {
 
     /// Returns the leases that the current entry must expire, in order.
     pub(super) fn due(&self) -> Vec<u64> {
-        let (mut left, mut ends) = (REMOVALS_PER_ENTRY as usize, Vec::new());
+        let (mut budget, mut ends) = (REMOVALS_PER_ENTRY as usize, Vec::new());
         for (deadline, id) in &self.due {
-            let removals = self.held(*id).max(1);
-            if *deadline >= self.clock_ns || (removals > left && !ends.is_empty()) {
+            let removals = self.instance_count(*id).max(1);
+            if *deadline >= self.clock_ns || (removals > budget && !ends.is_empty()) {
                 break;
             }
             ends.push(*id);
-            left = left.saturating_sub(removals);
+            budget = budget.saturating_sub(removals);
         }
         ends
     }

@@ -29,7 +29,7 @@ pub struct Lease {
 /// The history of every lease, by id.
 #[derive(Debug, Default)]
 pub struct Leases {
-    known: BTreeMap<i64, Lease>,
+    latest: BTreeMap<i64, Lease>,
     /// Ended leases whose id was later reused by a retried Grant.
     former: Vec<(i64, Lease)>,
     /// The log positions of renewals that failed with "not found", by lease id.
@@ -43,12 +43,12 @@ impl Leases {
             renewals: vec![(at, ttl_ms)],
             end: None,
         };
-        let former = self.known.insert(id, lease);
+        let former = self.latest.insert(id, lease);
         self.former.extend(former.map(|former| (id, former)));
     }
 
     pub(super) fn renewed(&mut self, id: i64, at: Position, ttl_ms: u64) {
-        if let Some(lease) = self.known.get_mut(&id) {
+        if let Some(lease) = self.latest.get_mut(&id) {
             lease.renewals.push((at, ttl_ms));
         }
     }
@@ -57,9 +57,9 @@ impl Leases {
         self.refused.entry(id).or_default().push(at);
     }
 
-    pub(super) fn ended(&mut self, id: i64, at: Position, why: LeaseEnd) {
-        if let Some(lease) = self.known.get_mut(&id) {
-            lease.end = Some((at, why));
+    pub(super) fn ended(&mut self, id: i64, at: Position, reason: LeaseEnd) {
+        if let Some(lease) = self.latest.get_mut(&id) {
+            lease.end = Some((at, reason));
         }
     }
 
@@ -72,24 +72,27 @@ impl Leases {
     /// Returns the most recent lease with this id, if any.
     #[must_use]
     pub fn get(&self, id: i64) -> Option<&Lease> {
-        self.known.get(&id)
+        self.latest.get(&id)
     }
 
     /// Returns the leases that are live after a prefix of the log, by id. `is_applied` must return true for the
     /// positions in that prefix.
     #[must_use]
-    pub fn live(&self, had: impl Fn(Position) -> bool) -> BTreeMap<i64, &Lease> {
+    pub fn live(&self, is_applied: impl Fn(Position) -> bool) -> BTreeMap<i64, &Lease> {
         let former = self.former.iter().map(|(id, lease)| (*id, lease));
         let live = |(_, lease): &(i64, &Lease)| {
-            let began = lease.renewals.first().is_some_and(|(place, _)| had(*place));
-            began && !lease.end.is_some_and(|(place, _)| had(place))
+            let began = lease
+                .renewals
+                .first()
+                .is_some_and(|(position, _)| is_applied(*position));
+            began && !lease.end.is_some_and(|(position, _)| is_applied(position))
         };
         former.chain(self.iter()).filter(live).collect()
     }
 
     /// Iterates over the most recent lease for each id, in id order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
-        self.known.iter().map(|(id, lease)| (*id, lease))
+        self.latest.iter().map(|(id, lease)| (*id, lease))
     }
 }
 
@@ -104,7 +107,7 @@ mod tests {
         leases.ended(7, 4, LeaseEnd::Expired);
         leases.begin(7, false, 6, 2_000);
         let ttl_at = |now: Position| {
-            let live = leases.live(|place| place <= now);
+            let live = leases.live(|position| position <= now);
             live.get(&7).map(|lease| lease.renewals[0].1)
         };
         assert_eq!([1, 2, 3].map(ttl_at), [None, Some(1_000), Some(1_000)]);

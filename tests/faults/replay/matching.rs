@@ -7,7 +7,7 @@ use roster::{
     registry::{CommandReply, Outcome, Rejection},
 };
 
-use super::{EventKind, ExpectedRecord, LogReplay, Position, rejection_name, same};
+use super::{EventKind, ExpectedRecord, LogReplay, Position, is_same_record, rejection_name};
 use crate::history::{self, Answer, Call, History, Request};
 
 /// The key used to match a command to its call.
@@ -34,7 +34,7 @@ pub struct Attempt<'h> {
     pub at: usize,
     /// The commands whose revision and reply match this attempt's response. A deduplicated retry matches the original
     /// command rather than its own.
-    pub answered_by: Vec<Position>,
+    pub matching_commands: Vec<Position>,
 }
 
 /// The attempts and commands that share a [`WriteIdentity`].
@@ -97,32 +97,36 @@ impl<'h> Matches<'h> {
         for (at, event) in replay.events.iter().enumerate() {
             if let EventKind::Command {
                 request, request_id, ..
-            } = &event.what
+            } = &event.kind
             {
                 let id = request_id.filter(|id| recorded.contains(id));
-                if let Some(contents) = id.map(WriteIdentity::Request).or_else(|| WriteIdentity::of(request)) {
-                    groups.entry(contents).or_default().commands.push(at + 1);
+                if let Some(identity) = id.map(WriteIdentity::Request).or_else(|| WriteIdentity::of(request)) {
+                    groups.entry(identity).or_default().commands.push(at + 1);
                 }
             }
         }
         for ((at, call), id) in history.calls.iter().enumerate().zip(&ids) {
-            if let Some(contents) = id
+            if let Some(identity) = id
                 .map(WriteIdentity::Request)
                 .or_else(|| WriteIdentity::of(&call.request))
             {
-                let group = groups.entry(contents).or_default();
-                let answers = |position: &&Position| is_answer(call, replay, **position);
-                let answered_by = group.commands.iter().filter(answers).copied().collect();
-                group.attempts.push(Attempt { call, at, answered_by });
+                let group = groups.entry(identity).or_default();
+                let is_match = |position: &&Position| response_matches(call, replay, **position);
+                let matching_commands = group.commands.iter().filter(is_match).copied().collect();
+                group.attempts.push(Attempt {
+                    call,
+                    at,
+                    matching_commands,
+                });
             }
         }
         let mut first_attempts: Vec<usize> = (0..history.calls.len()).collect();
         let mut last_commands = vec![0; history.calls.len()];
-        for (contents, group) in &mut groups {
+        for (identity, group) in &mut groups {
             group.attempts.sort_by_key(|attempt| attempt.call.sent);
             let last = group.commands.last().copied().unwrap_or(0);
             group.attempts.iter().for_each(|it| last_commands[it.at] = last);
-            if let (WriteIdentity::Request(_), Some(first)) = (contents, group.attempts.first()) {
+            if let (WriteIdentity::Request(_), Some(first)) = (identity, group.attempts.first()) {
                 group.attempts.iter().for_each(|it| first_attempts[it.at] = first.at);
             }
         }
@@ -135,10 +139,12 @@ impl<'h> Matches<'h> {
 }
 
 /// Returns true if the call's response matches the reply to the command at `position`.
-fn is_answer(call: &Call, replay: &LogReplay, position: Position) -> bool {
+fn response_matches(call: &Call, replay: &LogReplay, position: Position) -> bool {
     let EventKind::Command {
-        reply, repeats: None, ..
-    } = &replay.event(position).what
+        reply,
+        duplicate_of: None,
+        ..
+    } = &replay.event(position).kind
     else {
         return false;
     };
@@ -154,10 +160,10 @@ fn is_answer(call: &Call, replay: &LogReplay, position: Position) -> bool {
 }
 
 fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
-    use history::Reply as Told;
+    use history::Reply as Reported;
     match (reported, &reply.result) {
         (
-            Told::Record(record),
+            Reported::Record(record),
             Ok(
                 Outcome::Registered { instance, .. }
                 | Outcome::Updated {
@@ -165,13 +171,13 @@ fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
                     ..
                 },
             ),
-        ) => same(record, &ExpectedRecord::of(instance)),
-        (Told::Batch { changed: reported }, Ok(Outcome::BatchRegistered { changed })) => reported == changed,
+        ) => is_same_record(record, &ExpectedRecord::of(instance)),
+        (Reported::Batch { changed: reported }, Ok(Outcome::BatchRegistered { changed })) => reported == changed,
         (
-            Told::Gone { existed: reported },
+            Reported::Gone { existed: reported },
             Ok(Outcome::Deregistered { existed } | Outcome::Revoked { existed, .. }),
         ) => reported == existed,
-        (Told::Lease { lease, ttl_ms }, Ok(Outcome::Granted(granted))) => {
+        (Reported::Lease { lease, ttl_ms }, Ok(Outcome::Granted(granted))) => {
             *lease == granted.lease_id.as_i64() && *ttl_ms == granted.ttl.as_ms()
         }
         _ => false,

@@ -6,6 +6,7 @@
 //! every lease ([`Leases`]). [`matching`] assigns the commands of the log to calls, by request id or contents.
 
 mod decode;
+mod dedup;
 mod fold;
 mod join;
 mod lease_model;
@@ -21,7 +22,6 @@ mod matching;
 )]
 mod naive;
 mod records;
-mod remembered;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -37,7 +37,7 @@ pub use leases::{Lease, LeaseEnd, Leases};
 pub use matching::{Attempt, Group, Matches, WriteIdentity};
 #[cfg(test)]
 pub(crate) use naive::NaiveModel;
-pub use records::{ExpectedRecord, Records, Version, matches, same, service_of};
+pub use records::{ExpectedRecord, Records, Version, is_same_record, matches, service_of};
 
 /// A position in the sequence of events: 0 = before the first event, n = just after the n-th event.
 pub type Position = usize;
@@ -54,9 +54,9 @@ pub struct Event {
     /// The registry's revision after this event.
     pub revision: i64,
     /// The registry's revision after the whole log entry. This is the revision that renewal responses report.
-    pub record_revision: i64,
+    pub entry_revision: i64,
     /// The kind of event.
-    pub what: EventKind,
+    pub kind: EventKind,
     /// The changes to instance records, all at `revision`.
     pub changes: Vec<RecordChange>,
 }
@@ -79,7 +79,7 @@ pub enum EventKind {
         /// The call's request id.
         request_id: Option<RequestId>,
         /// The position of the original command, if this is a retry that should be deduplicated.
-        repeats: Option<Position>,
+        duplicate_of: Option<Position>,
     },
 }
 
@@ -98,7 +98,7 @@ pub struct RecordChange {
 
 /// An inconsistency within the log itself.
 #[derive(Clone, Debug)]
-pub struct Flaw {
+pub struct LogViolation {
     /// The name of the violated invariant.
     pub checker: &'static str,
     /// A description of the inconsistency and where in the log it occurs.
@@ -119,15 +119,15 @@ pub struct LogReplay {
     /// True if no entries are missing from the start or the middle of the log.
     pub is_complete: bool,
     /// The number of log entries.
-    pub log_records: usize,
+    pub log_entries: usize,
     /// The first log index of each term, as (index, term) in ascending order.
     pub terms: Vec<(u64, u64)>,
     /// The first position at which the revision is at least `r`, for each `r`.
-    first: Vec<Position>,
+    first_positions: Vec<Position>,
     /// Notes about checks that couldn't be completed.
     pub notes: Vec<String>,
     /// Inconsistencies within the log.
-    pub flaws: Vec<Flaw>,
+    pub violations: Vec<LogViolation>,
 }
 
 /// The limits of the replay.
@@ -151,14 +151,14 @@ impl LogReplay {
     #[must_use]
     pub fn of(history: &History, options: ReplayOptions) -> Self {
         let mut replay = Self::default();
-        let (log, is_complete) = join::join(&history.logs, &mut replay.flaws);
+        let (log, is_complete) = join::join(&history.logs, &mut replay.violations);
         replay.is_complete = is_complete;
-        let asked = history
+        let hash_indexes = history
             .hashes
             .iter()
             .map(|hash: &NodeHash| hash.applied_index)
             .collect();
-        fold::fold(&log, &asked, options, &mut replay);
+        fold::fold(&log, &hash_indexes, options, &mut replay);
         replay
     }
 
@@ -179,7 +179,7 @@ impl LogReplay {
     #[must_use]
     pub fn first_at(&self, revision: i64) -> Option<Position> {
         let at = usize::try_from(revision).ok()?;
-        self.first.get(at).copied()
+        self.first_positions.get(at).copied()
     }
 
     /// Returns the last position whose revision is at most `revision`.
@@ -213,21 +213,18 @@ impl LogReplay {
     }
 
     fn push(&mut self, event: Event) {
-        if self.first.is_empty() {
-            self.first.push(0);
+        if self.first_positions.is_empty() {
+            self.first_positions.push(0);
         }
         self.events.push(event);
         let (position, revision) = (self.end(), self.last_revision());
-        while i64::try_from(self.first.len()).is_ok_and(|next| next <= revision) {
-            self.first.push(position);
+        while i64::try_from(self.first_positions.len()).is_ok_and(|next| next <= revision) {
+            self.first_positions.push(position);
         }
     }
 
-    fn flaw(&mut self, checker: &'static str, story: String) {
-        self.flaws.push(Flaw {
-            checker,
-            description: story,
-        });
+    fn add_violation(&mut self, checker: &'static str, description: String) {
+        self.violations.push(LogViolation { checker, description });
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Version {
     /// The revision that created this version.
     pub revision: i64,
     /// The record, or `None` if this revision removed it.
-    pub shown: Option<Arc<ExpectedRecord>>,
+    pub stored: Option<Arc<ExpectedRecord>>,
     /// The removal reason, if the record was removed.
     pub reason: Option<RemoveReason>,
 }
@@ -98,7 +98,7 @@ impl Records {
     /// Returns the record as of `revision`, if it existed then.
     #[must_use]
     pub fn at(&self, key: &str, revision: i64) -> Option<&Arc<ExpectedRecord>> {
-        self.version_at(key, revision)?.shown.as_ref()
+        self.version_at(key, revision)?.stored.as_ref()
     }
 
     /// Returns the version created by `revision`, or `None` if that revision didn't change the record.
@@ -116,8 +116,8 @@ impl Records {
         for service in self.services_of(selector) {
             let from = service.changes.partition_point(|(revision, _)| *revision <= after);
             let to = service.changes.partition_point(|(revision, _)| *revision <= through);
-            let span = service.changes.get(from..to).unwrap_or_default();
-            if span.len() > service.keys.len() {
+            let in_range = service.changes.get(from..to).unwrap_or_default();
+            if in_range.len() > service.keys.len() {
                 let last = |key: &'_ Key| self.version_at(key, through).map(|version| version.revision);
                 let last = service.keys.iter().map(|key| (last(key).unwrap_or(0), key));
                 changed.extend(last.filter(|(revision, _)| *revision > after));
@@ -126,8 +126,8 @@ impl Records {
                     let last = self.version_at(key, through);
                     last.is_some_and(|version| version.revision == revision)
                 };
-                let span = span.iter().filter(|(revision, key)| is_last(*revision, key));
-                changed.extend(span.map(|(revision, key)| (*revision, key)));
+                let in_range = in_range.iter().filter(|(revision, key)| is_last(*revision, key));
+                changed.extend(in_range.map(|(revision, key)| (*revision, key)));
             }
         }
         changed.sort_unstable();
@@ -171,22 +171,22 @@ fn covers(selector: &Selector, key: &str) -> bool {
 
 /// Returns true if a selector matches a record.
 #[must_use]
-pub fn matches(selector: &Selector, shown: &ExpectedRecord) -> bool {
-    let spec = &shown.instance.spec;
-    covers(selector, &shown.record.key)
+pub fn matches(selector: &Selector, stored: &ExpectedRecord) -> bool {
+    let spec = &stored.instance.spec;
+    covers(selector, &stored.record.key)
         && (!selector.serving || (spec.status == Status::Up && spec.weight > 0))
         && selector.tag.as_ref().is_none_or(|tag| spec.tags.contains(&tag.into()))
 }
 
 /// Returns true if the record that a client received equals the expected record. A digest of 0 is ignored.
 #[must_use]
-pub fn same(seen: &Record, shown: &ExpectedRecord) -> bool {
-    let record = &shown.record;
-    (seen.digest == 0 || seen.digest == record.digest)
-        && seen.key == record.key
-        && seen.incarnation == record.incarnation
-        && seen.lease == record.lease
-        && seen.mark == record.mark
-        && seen.create_revision == record.create_revision
-        && seen.mod_revision == record.mod_revision
+pub fn is_same_record(received: &Record, stored: &ExpectedRecord) -> bool {
+    let record = &stored.record;
+    (received.digest == 0 || received.digest == record.digest)
+        && received.key == record.key
+        && received.incarnation == record.incarnation
+        && received.lease == record.lease
+        && received.mark == record.mark
+        && received.create_revision == record.create_revision
+        && received.mod_revision == record.mod_revision
 }

@@ -9,15 +9,15 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     content,
-    renewals::{KeptLeases, renew},
+    renewals::{ActiveLeases, renew},
     session::Session,
 };
 use crate::history::{Answer, Hold, Key, Request};
 
 /// The maximum number of attempts for an idempotent call.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 /// The lifetime of each lease, in multiples of its TTL.
-const KEEPS_TTLS: std::ops::Range<u32> = 1..6;
+const LIFETIME_TTLS: std::ops::Range<u32> = 1..6;
 
 /// A lease and the instances that the agent registered with it.
 struct SharedLease {
@@ -30,18 +30,18 @@ struct SharedLease {
 /// Runs the client until it is stopped, using one lease at a time.
 pub(super) async fn run(mut session: Session) {
     while session.is_running() {
-        if let Some(host) = register_instances(&mut session).await {
-            keep_alive(&mut session, host).await;
+        if let Some(shared) = register_instances(&mut session).await {
+            keep_alive(&mut session, shared).await;
         }
         session.think().await;
     }
 }
 
-/// Grants a lease and registers instances with it, in one revision.
+/// Grants a lease and registers a batch of instances under it.
 async fn register_instances(session: &mut Session) -> Option<SharedLease> {
     let (lease, ttl_ms) = (session.lease_id(), session.ttl_ms());
     let mut grant = session.call(Request::Grant { lease, ttl_ms });
-    let granted = session.call_until_settled(&mut grant, TRIES).await;
+    let granted = session.call_with_retries(&mut grant, ATTEMPTS_MAX).await;
     if !matches!(granted, Answer::Done { .. }) {
         return None;
     }
@@ -50,7 +50,7 @@ async fn register_instances(session: &mut Session) -> Option<SharedLease> {
     let mut keys: Vec<Key> = (0..count)
         .map(|id| {
             let service = content::random_service(&mut session.rng, &session.options);
-            content::key(&service, &format!("a{}-{id}", session.number))
+            content::key(&service, &format!("a{}-{id}", session.client_id))
         })
         .collect();
     if session.rng.random_bool(0.5) {
@@ -58,7 +58,7 @@ async fn register_instances(session: &mut Session) -> Option<SharedLease> {
         keys.push(content::contended_key(&mut session.rng, &session.options));
     }
     let mut batch = session.batch(keys.clone(), incarnation, Hold::Lease(lease));
-    session.call_until_settled(&mut batch, TRIES).await;
+    session.call_with_retries(&mut batch, ATTEMPTS_MAX).await;
     Some(SharedLease {
         lease,
         ttl: Duration::from_millis(ttl_ms),
@@ -68,58 +68,63 @@ async fn register_instances(session: &mut Session) -> Option<SharedLease> {
 }
 
 /// Keeps the lease alive and changes its instances. Finally revokes the lease or lets it expire.
-async fn keep_alive(session: &mut Session, mut host: SharedLease) {
-    let kept = KeptLeases::default();
-    kept.add(host.lease);
-    let enough = CancellationToken::new();
-    let until = Instant::now() + host.ttl * session.rng.random_range(KEEPS_TTLS);
-    let renewing = renew(session.fork(), kept.clone(), host.ttl / 4, enough.clone());
-    let changing = async {
-        while session.is_running() && kept.contains(host.lease) && Instant::now() < until {
-            change(session, &mut host).await;
+async fn keep_alive(session: &mut Session, mut shared: SharedLease) {
+    let active_leases = ActiveLeases::default();
+    active_leases.add(shared.lease);
+    let stop_renewals = CancellationToken::new();
+    let until = Instant::now() + shared.ttl * session.rng.random_range(LIFETIME_TTLS);
+    let renew_loop = renew(
+        session.fork(),
+        active_leases.clone(),
+        shared.ttl / 4,
+        stop_renewals.clone(),
+    );
+    let change_loop = async {
+        while session.is_running() && active_leases.contains(shared.lease) && Instant::now() < until {
+            change(session, &mut shared).await;
             session.think().await;
-            let pause = session.rng.random_range(Duration::ZERO..host.ttl / 8);
+            let pause = session.rng.random_range(Duration::ZERO..shared.ttl / 8);
             session.sleep(pause).await;
         }
-        enough.cancel();
+        stop_renewals.cancel();
     };
-    tokio::join!(renewing, changing);
+    tokio::join!(renew_loop, change_loop);
     if session.rng.random_bool(0.5) {
-        let mut revoke = session.call(Request::Revoke { lease: host.lease });
-        session.call_until_settled(&mut revoke, TRIES).await;
+        let mut revoke = session.call(Request::Revoke { lease: shared.lease });
+        session.call_with_retries(&mut revoke, ATTEMPTS_MAX).await;
     }
 }
 
 /// Changes one instance of the lease, or several in one batch.
-async fn change(session: &mut Session, host: &mut SharedLease) {
-    if host.keys.is_empty() {
+async fn change(session: &mut Session, shared: &mut SharedLease) {
+    if shared.keys.is_empty() {
         return;
     }
-    let at = session.rng.random_range(0..host.keys.len());
-    let key = host.keys[at].clone();
+    let index = session.rng.random_range(0..shared.keys.len());
+    let key = shared.keys[index].clone();
     match session.rng.random_range(0..10) {
         0..4 => {
-            let mut update = session.update(&key, host.incarnation, None);
-            session.call_until_settled(&mut update, 1).await;
+            let mut update = session.update(&key, shared.incarnation, None);
+            session.call_with_retries(&mut update, 1).await;
         }
         4..6 => {
-            let mut register = session.register(&key, host.incarnation, Hold::Lease(host.lease), None);
-            session.call_until_settled(&mut register, TRIES).await;
+            let mut register = session.register(&key, shared.incarnation, Hold::Lease(shared.lease), None);
+            session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
         }
         6..8 => {
-            let some = session.rng.random_range(1..=host.keys.len());
-            let keys = host.keys[..some].to_vec();
-            let mut batch = session.batch(keys, host.incarnation, Hold::Lease(host.lease));
-            session.call_until_settled(&mut batch, TRIES).await;
+            let count = session.rng.random_range(1..=shared.keys.len());
+            let keys = shared.keys[..count].to_vec();
+            let mut batch = session.batch(keys, shared.incarnation, Hold::Lease(shared.lease));
+            session.call_with_retries(&mut batch, ATTEMPTS_MAX).await;
         }
         8 => {
-            host.keys.swap_remove(at);
+            shared.keys.swap_remove(index);
             let mut deregister = session.call(Request::Deregister {
                 key,
-                incarnation: host.incarnation,
+                incarnation: shared.incarnation,
                 expected: None,
             });
-            session.call_until_settled(&mut deregister, TRIES).await;
+            session.call_with_retries(&mut deregister, ATTEMPTS_MAX).await;
         }
         _ => {}
     }

@@ -10,16 +10,19 @@ use crate::{
 };
 
 /// This client's id in the history.
-const NUMBER: u32 = 1_000_001;
+const CLIENT_ID: u32 = 1_000_001;
 /// The maximum TTL.
 const TTL_MS: u64 = 24 * 3_600 * 1_000;
 /// The maximum number of attempts.
-const TRIES: u32 = 20;
+const ATTEMPTS_MAX: u32 = 20;
 
 /// Grants the background lease. Returns true if the grant was acknowledged.
 pub async fn grant_background_lease(target: Target, options: Options, recorder: Recorder) -> bool {
-    let mut session = Session::new(NUMBER, target, options, recorder, CancellationToken::new());
+    let mut session = Session::new(CLIENT_ID, target, options, recorder, CancellationToken::new());
     let lease = session.lease_id();
     let mut grant = session.call(Request::Grant { lease, ttl_ms: TTL_MS });
-    matches!(session.call_until_settled(&mut grant, TRIES).await, Answer::Done { .. })
+    matches!(
+        session.call_with_retries(&mut grant, ATTEMPTS_MAX).await,
+        Answer::Done { .. }
+    )
 }

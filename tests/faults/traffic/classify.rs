@@ -87,7 +87,7 @@ pub(super) fn reason(status: &Status) -> String {
     match ApiError::from_status(status) {
         Some(detail) => detail.reason.name().to_owned(),
         None if is_unreachable(status) => UNREACHABLE.to_owned(),
-        None => format!("{:?}: {}", status.code(), innermost(status)),
+        None => format!("{:?}: {}", status.code(), root_cause(status)),
     }
 }
 
@@ -103,7 +103,7 @@ fn is_unreachable(status: &Status) -> bool {
     false
 }
 
-fn innermost(status: &Status) -> String {
+fn root_cause(status: &Status) -> String {
     let Some(mut last) = status.source() else {
         return status.message().to_owned();
     };
@@ -151,8 +151,8 @@ mod tests {
         assert_eq!(classify_write(&fenced), rejected);
         let missing = classify_read(&status(Reason::InstanceNotFound, None, Some(8)));
         assert!(matches!(missing, Answer::Rejected { revision: 8, .. }));
-        let elsewhere = classify_read(&status(Reason::NoQuorum, None, Some(8)));
-        assert!(matches!(elsewhere, Answer::Failed { .. }));
+        let no_quorum = classify_read(&status(Reason::NoQuorum, None, Some(8)));
+        assert!(matches!(no_quorum, Answer::Failed { .. }));
     }
 
     #[tokio::test]

@@ -16,7 +16,7 @@ const PREFIXES: [&str; 2] = ["web", "db"];
 /// The tag pool. Each instance gets a random subset.
 const TAGS: [&str; 3] = ["canary", "blue", "green"];
 /// The sentinel digest for a record that fails to decode.
-const UNREADABLE: u64 = 1;
+const INVALID_DIGEST: u64 = 1;
 /// The first lease id that callers may choose.
 const FIRST_LEASE: i64 = 1 << 62;
 
@@ -92,7 +92,7 @@ impl InstanceFields {
             weight: Some(self.weight),
             zone: self.zone.to_owned(),
             tags: self.tags.clone(),
-            metadata: marked(mark),
+            metadata: metadata_with_mark(mark),
             status: self.status.into(),
             incarnation,
             ..v1::Instance::default()
@@ -108,7 +108,7 @@ impl InstanceFields {
             weight: Some(self.weight),
             add_tags: self.tags.clone(),
             remove_tags: others.map(|&tag| tag.to_owned()).collect(),
-            set_metadata: marked(mark),
+            set_metadata: metadata_with_mark(mark),
             incarnation,
             ..v1::UpdateRequest::default()
         }
@@ -116,8 +116,8 @@ impl InstanceFields {
 }
 
 /// Returns the fields that a Register sets, as input for the request digest.
-pub(super) fn parts_of_instance(instance: &v1::Instance) -> Vec<RequestField> {
-    let mut parts = vec![
+pub(super) fn instance_digest_fields(instance: &v1::Instance) -> Vec<RequestField> {
+    let mut fields = vec![
         ("key", instance.key.as_ref().map(key_from_wire).unwrap_or_default()),
         ("address", instance.address.clone()),
         ("weight", instance.weight.unwrap_or(100).to_string()),
@@ -127,32 +127,32 @@ pub(super) fn parts_of_instance(instance: &v1::Instance) -> Vec<RequestField> {
         ("status", instance.status().as_str_name().to_owned()),
         ("incarnation", instance.incarnation.to_string()),
     ];
-    parts.extend(instance.tags.iter().map(|tag| ("tag", tag.clone())));
-    parts.extend(metadata(&instance.metadata));
-    parts
+    fields.extend(instance.tags.iter().map(|tag| ("tag", tag.clone())));
+    fields.extend(metadata(&instance.metadata));
+    fields
 }
 
 /// Returns the fields that an Update sets, as input for the request digest.
-pub(super) fn parts_of_update(update: &v1::UpdateRequest) -> Vec<RequestField> {
-    let mut parts = vec![
+pub(super) fn update_digest_fields(update: &v1::UpdateRequest) -> Vec<RequestField> {
+    let mut fields = vec![
         ("key", update.key.as_ref().map(key_from_wire).unwrap_or_default()),
         ("incarnation", update.incarnation.to_string()),
     ];
     if update.status() != Status::Unspecified {
-        parts.push(("status", update.status().as_str_name().to_owned()));
+        fields.push(("status", update.status().as_str_name().to_owned()));
     }
-    parts.extend(update.weight.map(|weight| ("weight", weight.to_string())));
-    parts.extend(update.version.clone().map(|version| ("version", version)));
-    parts.extend(update.add_tags.iter().map(|tag| ("add tag", tag.clone())));
-    parts.extend(update.remove_tags.iter().map(|tag| ("remove tag", tag.clone())));
-    parts.extend(metadata(&update.set_metadata));
-    parts.extend(
+    fields.extend(update.weight.map(|weight| ("weight", weight.to_string())));
+    fields.extend(update.version.clone().map(|version| ("version", version)));
+    fields.extend(update.add_tags.iter().map(|tag| ("add tag", tag.clone())));
+    fields.extend(update.remove_tags.iter().map(|tag| ("remove tag", tag.clone())));
+    fields.extend(metadata(&update.set_metadata));
+    fields.extend(
         update
             .remove_metadata
             .iter()
             .map(|name| ("remove metadata", name.clone())),
     );
-    parts
+    fields
 }
 
 fn metadata(metadata: &BTreeMap<String, String>) -> impl Iterator<Item = RequestField> {
@@ -161,14 +161,14 @@ fn metadata(metadata: &BTreeMap<String, String>) -> impl Iterator<Item = Request
         .map(|(name, value)| ("metadata", format!("{name}={value}")))
 }
 
-fn marked(mark: &str) -> BTreeMap<String, String> {
+fn metadata_with_mark(mark: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(MARK.to_owned(), mark.to_owned())])
 }
 
 /// Converts a history key to protobuf.
 pub(super) fn key_to_wire(key: &str) -> v1::InstanceKey {
-    let mut parts = key.splitn(3, '/').map(str::to_owned);
-    let mut next = || parts.next().unwrap_or_default();
+    let mut fields = key.splitn(3, '/').map(str::to_owned);
+    let mut next = || fields.next().unwrap_or_default();
     v1::InstanceKey {
         namespace: next(),
         service: next(),
@@ -190,7 +190,7 @@ pub(super) fn record(instance: v1::Instance) -> Record {
         mark: instance.metadata.get(MARK).cloned().unwrap_or_default(),
         create_revision: instance.create_revision,
         mod_revision: instance.mod_revision,
-        digest: instance_from_proto(instance).map_or(UNREADABLE, |instance| digest(&instance)),
+        digest: instance_from_proto(instance).map_or(INVALID_DIGEST, |instance| digest(&instance)),
     }
 }
 
@@ -241,22 +241,22 @@ mod tests {
 
     #[test]
     fn key_survives_conversion_to_protobuf() {
-        let there = key("web-1", "10.0.0.1:80");
-        assert_eq!(key_from_wire(&key_to_wire(&there)), there);
+        let original = key("web-1", "10.0.0.1:80");
+        assert_eq!(key_from_wire(&key_to_wire(&original)), original);
     }
 
     #[test]
     fn record_has_mark_and_digest() {
         let mut rng = StdRng::seed_from_u64(1);
-        let looks = InstanceFields::random(&mut rng);
-        let mut instance = looks.instance("default/web-0/i1", 7, "3-4");
+        let fields = InstanceFields::random(&mut rng);
+        let mut instance = fields.instance("default/web-0/i1", 7, "3-4");
         (instance.create_revision, instance.mod_revision) = (5, 6);
         let first = record(instance.clone());
         assert_eq!(
             (first.mark.as_str(), first.incarnation, first.mod_revision),
             ("3-4", 7, 6)
         );
-        assert!(first.digest > UNREADABLE);
+        assert!(first.digest > INVALID_DIGEST);
         instance.weight = Some(3);
         assert_ne!(record(instance).digest, first.digest);
     }

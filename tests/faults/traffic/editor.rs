@@ -10,20 +10,20 @@ use crate::history::{Answer, Key, Record, Reply, Request, Selector};
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
-    let mut known: Vec<Key> = Vec::new();
+    let mut known_keys: Vec<Key> = Vec::new();
     while session.is_running() {
-        if known.is_empty() || session.rng.random_bool(0.05) {
-            known = keys(&mut session).await;
+        if known_keys.is_empty() || session.rng.random_bool(0.05) {
+            known_keys = keys(&mut session).await;
         }
         let shared = content::contended_key(&mut session.rng, &session.options);
-        let key = match known.choose(&mut session.rng) {
+        let key = match known_keys.choose(&mut session.rng) {
             Some(key) if session.rng.random_bool(0.6) => key.clone(),
             _ => shared,
         };
         if session.rng.random_bool(0.1) {
             // A blind update: the record may not even exist.
             let mut update = session.update(&key, 0, None);
-            session.call_until_settled(&mut update, 1).await;
+            session.call_with_retries(&mut update, 1).await;
         } else {
             edit(&mut session, key).await;
         }
@@ -43,7 +43,7 @@ async fn keys(session: &mut Session) -> Vec<Key> {
         max_age_ns: None,
         min_revision: 0,
     });
-    match session.call_until_settled(&mut list, 2).await {
+    match session.call_with_retries(&mut list, 2).await {
         Answer::Done {
             reply: Reply::Read { records, .. },
             ..
@@ -70,8 +70,8 @@ async fn edit(session: &mut Session, key: Key) {
     let changed = write(session, &record).await;
     if changed && session.rng.random_bool(0.3) {
         // Reuse the now outdated revision, to provoke a mismatch.
-        let mut late = session.update(&key, record.incarnation, Some(record.mod_revision));
-        session.call_until_settled(&mut late, 1).await;
+        let mut stale_update = session.update(&key, record.incarnation, Some(record.mod_revision));
+        session.call_with_retries(&mut stale_update, 1).await;
     }
 }
 
@@ -87,5 +87,5 @@ async fn write(session: &mut Session, record: &Record) -> bool {
         _ => (record.incarnation, Some(record.create_revision)),
     };
     let mut update = session.update(&record.key, incarnation, expected);
-    matches!(session.call_until_settled(&mut update, 1).await, Answer::Done { .. })
+    matches!(session.call_with_retries(&mut update, 1).await, Answer::Done { .. })
 }

@@ -12,17 +12,17 @@ use crate::{
 };
 
 /// This client's id in the history.
-const NUMBER: u32 = 1_000_000;
+const CLIENT_ID: u32 = 1_000_000;
 /// The time each node is given to serve the list, including retries.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between attempts.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Requests and records a linearizable list of all instances from every node. Returns the names of the nodes that
-/// didn't succeed within [`TIMEOUT`].
+/// didn't succeed within a minute.
 pub async fn final_reads(target: Target, options: Options, recorder: Recorder) -> Vec<String> {
-    let mut session = Session::new(NUMBER, target.clone(), options, recorder, CancellationToken::new());
-    let mut silent = Vec::new();
+    let mut session = Session::new(CLIENT_ID, target.clone(), options, recorder, CancellationToken::new());
+    let mut unresponsive = Vec::new();
     for (node, (name, _)) in target.nodes.iter().enumerate() {
         let mut list = session.call(Request::List {
             selector: Selector::default(),
@@ -30,18 +30,18 @@ pub async fn final_reads(target: Target, options: Options, recorder: Recorder) -
             max_age_ns: None,
             min_revision: 0,
         });
-        let until = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             session.use_node(node);
             if matches!(session.attempt(&mut list).await, Answer::Done { .. }) {
                 break;
             }
-            if Instant::now() >= until {
-                silent.push(name.clone());
+            if Instant::now() >= deadline {
+                unresponsive.push(name.clone());
                 break;
             }
-            session.sleep(PAUSE).await;
+            session.sleep(RETRY_INTERVAL).await;
         }
     }
-    silent
+    unresponsive
 }

@@ -23,11 +23,11 @@ use super::{
 use crate::history::{Answer, Event, HeldPeriod, Hold, MARK, Reply, Request, RunNanos, Selector, Start};
 
 /// The interval for polling the registration's state.
-const ASKS_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The lifetime of a registration, in multiples of its TTL.
-const LIFE_TTLS: std::ops::Range<u32> = 1..6;
+const LIFETIME_TTLS: std::ops::Range<u32> = 1..6;
 /// The duration of a watch.
-const WATCHES_FOR: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(30);
+const WATCH_DURATION: std::ops::Range<Duration> = Duration::from_secs(3)..Duration::from_secs(30);
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
@@ -43,11 +43,11 @@ pub(super) async fn run(mut session: Session) {
         ..Options::default()
     };
     let client = Client::new(endpoints.join(",").parse().expect("valid node addresses"), options);
-    let (watching, reading) = (session.fork(), session.fork());
+    let (watch_session, read_session) = (session.fork(), session.fork());
     tokio::join!(
         register_repeatedly(session, client.clone()),
-        watch(watching, client.clone()),
-        read_repeatedly(reading, client),
+        watch(watch_session, client.clone()),
+        read_repeatedly(read_session, client),
     );
 }
 
@@ -58,18 +58,18 @@ async fn register_repeatedly(mut session: Session, client: Client) {
             contended_key(&mut session.rng, &session.options)
         } else {
             let service = random_service(&mut session.rng, &session.options);
-            key(&service, &format!("l{}", session.number))
+            key(&service, &format!("l{}", session.client_id))
         };
         let (incarnation, ttl_ms) = (session.incarnation(), session.ttl_ms());
-        let mut life = LibraryRegistration::begin(&mut session, &client, key, incarnation, ttl_ms);
-        let until = Instant::now() + Duration::from_millis(ttl_ms) * session.rng.random_range(LIFE_TTLS);
-        while session.is_running() && Instant::now() < until && !life.poll_state(&session) {
+        let mut registration = LibraryRegistration::begin(&mut session, &client, key, incarnation, ttl_ms);
+        let until = Instant::now() + Duration::from_millis(ttl_ms) * session.rng.random_range(LIFETIME_TTLS);
+        while session.is_running() && Instant::now() < until && !registration.poll_state(&session) {
             if session.rng.random_bool(0.01) {
-                life.change(&mut session);
+                registration.change(&mut session);
             }
-            session.sleep(ASKS_EVERY).await;
+            session.sleep(POLL_INTERVAL).await;
         }
-        life.end(&mut session).await;
+        registration.end(&mut session).await;
         session.think().await;
     }
 }
@@ -117,20 +117,20 @@ impl LibraryRegistration {
 
     /// Polls the registration's state. Returns true if the registration has ended.
     fn poll_state(&mut self, session: &Session) -> bool {
-        let asked = session.recorder.now();
+        let polled_at = session.recorder.now();
         let state = self.registration.state();
         match &state {
             RegistrationState::Held { response, .. } => {
                 let known = self
                     .last_response
                     .as_ref()
-                    .is_some_and(|shown| Arc::ptr_eq(shown, response));
+                    .is_some_and(|previous| Arc::ptr_eq(previous, response));
                 if !known {
                     self.end_held_period(session);
                     self.last_response = Some(Arc::clone(response));
                     self.record_response(session, response);
                 }
-                self.extend_held_period(session, asked, response);
+                self.extend_held_period(session, polled_at, response);
             }
             RegistrationState::Registering { .. } | RegistrationState::Lost | RegistrationState::Ended(_) => {
                 self.end_held_period(session);
@@ -158,23 +158,23 @@ impl LibraryRegistration {
     }
 
     /// Starts or extends the current [`HeldPeriod`]. `polled_at` must be taken before the state is read.
-    fn extend_held_period(&mut self, session: &Session, asked: RunNanos, response: &v1::RegisterResponse) {
-        let claim = self.held_period.get_or_insert_with(|| HeldPeriod {
-            client: session.number,
+    fn extend_held_period(&mut self, session: &Session, polled_at: RunNanos, response: &v1::RegisterResponse) {
+        let period = self.held_period.get_or_insert_with(|| HeldPeriod {
+            client: session.client_id,
             key: self.key.clone(),
             incarnation: self.incarnation,
             lease: response.instance.as_ref().map_or(0, |instance| instance.lease_id),
             ttl_ms: self.ttl_ms,
             from: session.recorder.now(),
-            until: asked,
+            until: polled_at,
         });
-        claim.until = asked.max(claim.from);
+        period.until = polled_at.max(period.from);
     }
 
     /// Ends and records the current [`HeldPeriod`], if any.
     fn end_held_period(&mut self, session: &Session) {
-        if let Some(claim) = self.held_period.take() {
-            session.recorder.record(Event::Held(claim));
+        if let Some(period) = self.held_period.take() {
+            session.recorder.record(Event::Held(period));
         }
     }
 
@@ -188,7 +188,7 @@ impl LibraryRegistration {
                 expected: None,
             });
             let open = session.begin(&mut deregister, None);
-            open.end(closed(self.registration).await);
+            open.end(close_registration(self.registration).await);
         } else {
             drop(self.registration);
         }
@@ -200,7 +200,7 @@ impl LibraryRegistration {
     }
 }
 
-async fn closed(registration: Registration) -> Answer {
+async fn close_registration(registration: Registration) -> Answer {
     match registration.close().await {
         Ok(v1::DeregisterResponse {
             header: Some(header),
@@ -229,7 +229,7 @@ fn mark_of(request: &Request) -> &str {
 async fn watch(mut session: Session, client: Client) {
     while session.is_running() {
         let selector = random_selector(&mut session.rng, &session.options);
-        let until = Instant::now() + session.rng.random_range(WATCHES_FOR);
+        let until = Instant::now() + session.rng.random_range(WATCH_DURATION);
         follow(&session, &client, selector, until).await;
         session.think().await;
     }
@@ -245,9 +245,9 @@ async fn follow(session: &Session, client: &Client, selector: Selector, until: I
     };
     let mut watcher = Watcher::new(client.clone(), request).without_view();
     let mut open = OpenWatch::begin(recorder, watcher_id, None, selector.clone(), Start::Snapshot);
-    let mut gathered = StepAssembler::default();
+    let mut assembler = StepAssembler::default();
     // The last revision delivered to the application, tracked independently of the library's resume position.
-    let mut given: Option<i64> = None;
+    let mut last_delivered: Option<i64> = None;
     loop {
         let event = tokio::select! {
             event = watcher.next() => event,
@@ -258,20 +258,20 @@ async fn follow(session: &Session, client: &Client, selector: Selector, until: I
             Ok(WatchEvent::Step(step)) => step.messages,
             Ok(WatchEvent::Progress(message)) => vec![message],
             Ok(WatchEvent::Resumed(endpoint)) => {
-                open.serves(node_of(session, &endpoint));
+                open.set_node(node_of(session, &endpoint));
                 continue;
             }
             Ok(WatchEvent::Interrupted(error)) => {
                 open.end(error.to_string());
-                let start = given.map_or(Start::Snapshot, Start::After);
+                let start = last_delivered.map_or(Start::Snapshot, Start::After);
                 open = OpenWatch::begin(recorder, watcher_id, None, selector.clone(), start);
                 continue;
             }
             Err(error) => return open.end(error.to_string()),
         };
         for message in messages {
-            if let AssemblyResult::Step(step) = gathered.add(message, recorder.now()) {
-                given = Some(step.revision);
+            if let AssemblyResult::Step(step) = assembler.add(message, recorder.now()) {
+                last_delivered = Some(step.revision);
                 open.step(step);
             }
         }
@@ -279,16 +279,16 @@ async fn follow(session: &Session, client: &Client, selector: Selector, until: I
 }
 
 fn node_of(session: &Session, endpoint: &Endpoint) -> Option<String> {
-    let there = endpoint.to_string();
+    let address = endpoint.to_string();
     let mut nodes = session.target.nodes.iter();
-    let node = nodes.find(|(_, uri)| uri.authority().is_some_and(|authority| *authority == *there.as_str()));
+    let node = nodes.find(|(_, uri)| uri.authority().is_some_and(|authority| *authority == *address.as_str()));
     node.map(|(name, _)| name.clone())
 }
 
 /// Reads instances and lists through the library.
 async fn read_repeatedly(mut session: Session, client: Client) {
     while session.is_running() {
-        let (request, one) = if session.rng.random_bool(0.5) {
+        let (request, is_get) = if session.rng.random_bool(0.5) {
             let key = contended_key(&mut session.rng, &session.options);
             (get(key), true)
         } else {
@@ -297,7 +297,7 @@ async fn read_repeatedly(mut session: Session, client: Client) {
         };
         let mut call = session.call(request);
         let open = session.begin(&mut call, None);
-        let answer = if one {
+        let answer = if is_get {
             let request = v1::GetRequest {
                 key: key_of(&call.request).map(key_to_wire),
                 read: Some(read_options(false, None, 0)),
@@ -314,7 +314,7 @@ async fn read_repeatedly(mut session: Session, client: Client) {
             answer.map(|answer| (answer.header, answer.instances))
         };
         open.end(match answer {
-            Ok((header, instances)) => of_read(header, instances),
+            Ok((header, instances)) => read_answer(header, instances),
             Err(error) => classify_library_call(&error, true),
         });
         let pause = session.rng.random_range(Duration::ZERO..session.options.think.end * 4);
@@ -322,7 +322,7 @@ async fn read_repeatedly(mut session: Session, client: Client) {
     }
 }
 
-fn of_read(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> Answer {
+fn read_answer(header: Option<v1::Header>, instances: Vec<v1::Instance>) -> Answer {
     let reply = Reply::Read {
         stale: header.as_ref().is_some_and(|header| header.stale),
         age_ns: header.as_ref().and_then(age_ns),

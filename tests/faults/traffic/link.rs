@@ -13,7 +13,7 @@ use tonic::{
 use crate::history::{RunNanos, Sample};
 
 /// The timeout for opening a connection.
-const CONNECT_MAX: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between HTTP/2 pings, which are also sent on idle connections. A dead connection is detected within
 /// this interval plus [`PING_TIMEOUT`].
 const PING_INTERVAL: Duration = Duration::from_millis(1_000);
@@ -58,7 +58,7 @@ impl Link {
 
 fn open(uri: &Uri, connector: &Connector) -> Channel {
     let endpoint = Endpoint::from(uri.clone())
-        .connect_timeout(CONNECT_MAX)
+        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
@@ -76,7 +76,7 @@ pub async fn node_status(target: &Target, node: usize, timeout: Duration) -> Res
     let mut request = Request::new(v1::GetNodeStatusRequest {});
     request.set_timeout(timeout);
     match tokio::time::timeout(timeout, cluster.get_node_status(request)).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_elapsed) => Err(Status::deadline_exceeded("no response in time")),
     }
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use rand::Rng as _;
-use roster::wire::v1::{self, registry_client::RegistryClient, watch_many_request::Request as NodeResult};
+use roster::wire::v1::{self, registry_client::RegistryClient, watch_many_request::Request as StreamRequest};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -21,59 +21,59 @@ const WATCHES: std::ops::Range<i64> = 2..7;
 /// The capacity of the outgoing request queue.
 const REQUESTS_MAX: usize = 32;
 /// The timeout for opening the stream and for receiving each message.
-const SILENCE_MAX: Duration = Duration::from_secs(12);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The pause before the next stream.
-const PAUSE: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(300);
+const RECONNECT_DELAY: std::ops::Range<Duration> = Duration::from_millis(20)..Duration::from_millis(300);
 
 /// An active watch on the stream.
 struct RunningWatch {
-    wanted: WatchSpec,
+    spec: WatchSpec,
     open: OpenWatch,
-    gathered: StepAssembler,
+    assembler: StepAssembler,
 }
 
 /// Runs the client until it is stopped. Each stream resumes the watches of the previous one.
 pub(super) async fn run(mut session: Session) {
-    let mut left: Vec<WatchSpec> = Vec::new();
+    let mut to_resume: Vec<WatchSpec> = Vec::new();
     while session.is_running() {
-        while i64::try_from(left.len()).unwrap_or(i64::MAX) < session.rng.random_range(WATCHES) {
-            left.push(WatchSpec::random(&mut session));
+        while i64::try_from(to_resume.len()).unwrap_or(i64::MAX) < session.rng.random_range(WATCHES) {
+            to_resume.push(WatchSpec::random(&mut session));
         }
-        left = one_stream(&mut session, left).await;
+        to_resume = run_stream(&mut session, to_resume).await;
         session.switch_node();
-        let pause = session.rng.random_range(PAUSE);
+        let pause = session.rng.random_range(RECONNECT_DELAY);
         session.sleep(pause).await;
     }
 }
 
 /// Runs one stream on one node. Returns its watches, for the next stream to resume.
-async fn one_stream(session: &mut Session, watches: Vec<WatchSpec>) -> Vec<WatchSpec> {
+async fn run_stream(session: &mut Session, watches: Vec<WatchSpec>) -> Vec<WatchSpec> {
     let (requests, outgoing) = mpsc::channel(REQUESTS_MAX);
     let mut running: BTreeMap<i64, RunningWatch> = BTreeMap::new();
     let mut next_id = 1;
-    for wanted in watches {
-        create(session, &requests, &mut running, &mut next_id, wanted);
+    for spec in watches {
+        create(session, &requests, &mut running, &mut next_id, spec);
     }
     let end = follow(session, requests, outgoing, &mut running, &mut next_id).await;
-    let mut left = Vec::new();
-    for (_, one) in running {
-        left.push(finish(one, end.as_deref()));
+    let mut to_resume = Vec::new();
+    for (_, watch) in running {
+        to_resume.push(finish(watch, end.as_deref()));
     }
-    left
+    to_resume
 }
 
 /// Records the end of a watch, and returns a spec that resumes where the watch left off.
-fn finish(one: RunningWatch, end: Option<&str>) -> WatchSpec {
-    let RunningWatch { mut wanted, open, .. } = one;
+fn finish(watch: RunningWatch, end: Option<&str>) -> WatchSpec {
+    let RunningWatch { mut spec, open, .. } = watch;
     if let Some(position) = open.position() {
-        wanted.start = Start::After(position);
+        spec.start = Start::After(position);
     }
     match end {
         Some(reason) => open.end(reason),
         None => drop(open),
     }
-    wanted
+    spec
 }
 
 fn create(
@@ -81,24 +81,24 @@ fn create(
     requests: &mpsc::Sender<v1::WatchManyRequest>,
     running: &mut BTreeMap<i64, RunningWatch>,
     next_id: &mut i64,
-    wanted: WatchSpec,
+    spec: WatchSpec,
 ) {
     let watch_id = *next_id;
     *next_id += 1;
-    let open = wanted.begin(session);
+    let open = spec.begin(session);
     let create = v1::CreateWatch {
         watch_id,
-        watch: Some(wanted.to_wire(&session.cluster_id)),
+        watch: Some(spec.to_wire(&session.cluster_id)),
     };
     let request = v1::WatchManyRequest {
-        request: Some(NodeResult::Create(create)),
+        request: Some(StreamRequest::Create(create)),
     };
     if requests.try_send(request).is_err() {
         open.end("the request queue is full");
         return;
     }
-    let gathered = StepAssembler::default();
-    running.insert(watch_id, RunningWatch { wanted, open, gathered });
+    let assembler = StepAssembler::default();
+    running.insert(watch_id, RunningWatch { spec, open, assembler });
 }
 
 /// Reads the stream. Returns why it ended, or `None` if the run ended.
@@ -120,7 +120,7 @@ async fn follow(
     };
     while !running.is_empty() {
         let message = tokio::select! {
-            message = tokio::time::timeout(SILENCE_MAX, messages.message()) => message,
+            message = tokio::time::timeout(SILENCE_TIMEOUT, messages.message()) => message,
             () = stop.cancelled() => return None,
         };
         let message = match message {
@@ -132,7 +132,7 @@ async fn follow(
         if let Some(header) = &message.header {
             session.cluster_id.clone_from(&header.cluster_id);
         }
-        take(session, message, running);
+        handle_message(session, message, running);
         if session.rng.random_bool(0.003) {
             return Some("LEFT".to_owned());
         }
@@ -148,32 +148,32 @@ async fn open_stream(
     let (_, channel) = session.node();
     let mut registry = RegistryClient::new(channel);
     let opening = registry.watch_many(ReceiverStream::new(outgoing));
-    match tokio::time::timeout(SILENCE_MAX, opening).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+    match tokio::time::timeout(SILENCE_TIMEOUT, opening).await {
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_elapsed) => Err(Status::deadline_exceeded("timed out opening the stream")),
     }
 }
 
-fn take(session: &Session, message: v1::WatchResponse, running: &mut BTreeMap<i64, RunningWatch>) {
+fn handle_message(session: &Session, message: v1::WatchResponse, running: &mut BTreeMap<i64, RunningWatch>) {
     let (watch_id, at) = (message.watch_id, session.recorder.now());
     if watch_id == 0 {
         if let AssemblyResult::Step(step) = StepAssembler::default().add(message, at) {
-            for one in running.values_mut() {
-                progress(one, &step);
+            for watch in running.values_mut() {
+                progress(watch, &step);
             }
         }
         return;
     }
-    // Messages of a watch may still arrive after it was canceled.
-    let Some(one) = running.get_mut(&watch_id) else {
+    // Messages for a watch may still arrive after it was canceled.
+    let Some(watch) = running.get_mut(&watch_id) else {
         return;
     };
-    match one.gathered.add(message, at) {
+    match watch.assembler.add(message, at) {
         AssemblyResult::Staged => {}
-        AssemblyResult::Step(step) => one.open.step(step),
+        AssemblyResult::Step(step) => watch.open.step(step),
         AssemblyResult::Canceled(reason) => {
-            if let Some(one) = running.remove(&watch_id) {
-                one.open.end(reason);
+            if let Some(watch) = running.remove(&watch_id) {
+                watch.open.end(reason);
             }
         }
     }
@@ -181,9 +181,9 @@ fn take(session: &Session, message: v1::WatchResponse, running: &mut BTreeMap<i6
 
 /// Applies a stream-wide progress message to one watch. The message carries the lowest position of all watches, so it
 /// is ignored if this watch is already ahead.
-fn progress(one: &mut RunningWatch, step: &Step) {
-    if step.kind == StepKind::Progress && one.open.position().is_none_or(|position| position <= step.revision) {
-        one.open.step(step.clone());
+fn progress(watch: &mut RunningWatch, step: &Step) {
+    if step.kind == StepKind::Progress && watch.open.position().is_none_or(|position| position <= step.revision) {
+        watch.open.step(step.clone());
     }
 }
 
@@ -200,21 +200,21 @@ fn replace_some_watches(
             return;
         };
         let cancel = v1::WatchManyRequest {
-            request: Some(NodeResult::Cancel(v1::CancelWatch { watch_id })),
+            request: Some(StreamRequest::Cancel(v1::CancelWatch { watch_id })),
         };
         // If the queue is full, skip the cancellation.
         if requests.try_send(cancel).is_ok() && session.rng.random_bool(0.5) {
-            let mut wanted = WatchSpec::random(session);
-            if let Some(one) = running.get(&watch_id)
-                && let Some(position) = one.open.position()
+            let mut spec = WatchSpec::random(session);
+            if let Some(watch) = running.get(&watch_id)
+                && let Some(position) = watch.open.position()
             {
-                wanted.selector.clone_from(&one.wanted.selector);
-                wanted.start = Start::After(position);
+                spec.selector.clone_from(&watch.spec.selector);
+                spec.start = Start::After(position);
             }
-            create(session, requests, running, next_id, wanted);
+            create(session, requests, running, next_id, spec);
         }
     } else if running.len() < 4 && session.rng.random_bool(0.01) {
-        let wanted = WatchSpec::random(session);
-        create(session, requests, running, next_id, wanted);
+        let spec = WatchSpec::random(session);
+        create(session, requests, running, next_id, spec);
     }
 }

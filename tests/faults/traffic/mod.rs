@@ -91,11 +91,11 @@ impl Kind {
         Self::Renewer,
     ];
 
-    /// Assigns a kind to each of `clients` clients, in a mix that exercises every checker. The first nine clients cover
+    /// Returns a kind for each client, in a mix that is chosen to exercise every checker. The first nine clients cover
     /// all kinds.
     #[must_use]
     pub fn mixture(clients: usize) -> Vec<Self> {
-        let again = [
+        let extra_kinds = [
             Self::Registrar,
             Self::Reader,
             Self::Watcher,
@@ -105,7 +105,7 @@ impl Kind {
         ];
         Self::ALL
             .into_iter()
-            .chain(again.into_iter().cycle())
+            .chain(extra_kinds.into_iter().cycle())
             .take(clients)
             .collect()
     }
@@ -160,13 +160,13 @@ impl Default for Options {
 /// `client_id` must be unique within the run.
 pub async fn run_client(
     kind: Kind,
-    number: u32,
+    client_id: u32,
     target: Target,
     options: Options,
     recorder: Recorder,
     stop: CancellationToken,
 ) {
-    let session = Session::new(number, target, options, recorder, stop);
+    let session = Session::new(client_id, target, options, recorder, stop);
     match kind {
         Kind::Registrar => registrar::run(session).await,
         Kind::Agent => agent::run(session).await,

@@ -8,9 +8,9 @@ use super::{content, session::Session};
 use crate::history::{Answer, Overview, Reply, Request, Row};
 
 /// The fraction of reads that are overviews.
-const OVERVIEWS: f64 = 0.2;
+const OVERVIEW_FRACTION: f64 = 0.2;
 /// The number of recently seen lease ids to keep for lookups. Some of the leases will have ended by then.
-const LEASES_KNOWN: usize = 200;
+const RECENT_LEASES_MAX: usize = 200;
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
@@ -32,7 +32,7 @@ struct Freshness {
 }
 
 impl Freshness {
-    fn by_chance(session: &mut Session) -> Self {
+    fn random(session: &mut Session) -> Self {
         let stale = session.rng.random_bool(0.35);
         let max_age_ns = (stale && session.rng.random_bool(0.6)).then(|| {
             let age = session.rng.random_range(Duration::ZERO..Duration::from_secs(2));
@@ -59,8 +59,8 @@ async fn read(session: &mut Session, leases: &mut Vec<i64>) {
         stale,
         max_age_ns,
         min_revision,
-    } = Freshness::by_chance(session);
-    let request = if session.rng.random_bool(OVERVIEWS) {
+    } = Freshness::random(session);
+    let request = if session.rng.random_bool(OVERVIEW_FRACTION) {
         Request::Overview {
             of: overview(session, leases),
             stale,
@@ -91,12 +91,12 @@ async fn read(session: &mut Session, leases: &mut Vec<i64>) {
     } = session.attempt(&mut call).await
         && rows.len() > 1
     {
-        let shown = rows.iter().filter_map(|row| match row {
+        let lease_ids = rows.iter().filter_map(|row| match row {
             Row::Lease { lease, .. } => Some(*lease),
             _ => None,
         });
-        leases.extend(shown);
-        leases.drain(..leases.len().saturating_sub(LEASES_KNOWN));
+        leases.extend(lease_ids);
+        leases.drain(..leases.len().saturating_sub(RECENT_LEASES_MAX));
     }
 }
 

@@ -53,11 +53,11 @@ impl Page {
         }
     }
 
-    fn answer(self) -> ApiResponse {
-        let of_header = self.header.as_ref();
+    fn into_response(self) -> ApiResponse {
+        let header = self.header.as_ref();
         let reply = Reply::Read {
-            stale: of_header.is_some_and(|header| header.stale),
-            age_ns: of_header.and_then(age_ns),
+            stale: header.is_some_and(|header| header.stale),
+            age_ns: header.and_then(age_ns),
             records: self.records,
             rows: self.head.into_iter().chain(self.rows).collect(),
             partial: !self.next.is_empty(),
@@ -71,7 +71,7 @@ pub(super) async fn read(
     registry: RegistryClient<Channel>,
     leases: LeasesClient<Channel>,
     call: &LogicalCall,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<ApiResponse, Status> {
     let page_size = call.page_size;
     match &call.request {
@@ -86,9 +86,9 @@ pub(super) async fn read(
                 key: Some(key_to_wire(key)),
                 read: Some(read_options(*stale, *max_age_ns, *min_revision)),
             };
-            let answer = into_message(registry.get(with_timeout(get, limit))).await?;
-            let found = answer.instance.into_iter().collect();
-            Ok(Page::of_records(answer.header, found, String::new()).answer())
+            let response = into_message(registry.get(with_timeout(get, timeout))).await?;
+            let found = response.instance.into_iter().collect();
+            Ok(Page::of_records(response.header, found, String::new()).into_response())
         }
         Request::List {
             selector,
@@ -107,7 +107,7 @@ pub(super) async fn read(
                     page_token,
                     ..list.clone()
                 };
-                list_page(registry.clone(), list, limit)
+                list_page(registry.clone(), list, timeout)
             };
             read_all_pages(page, LIST_PAGES_MAX).await
         }
@@ -120,7 +120,7 @@ pub(super) async fn read(
             let page = |page_token| {
                 let (registry, leases) = (registry.clone(), leases.clone());
                 let read = Some(read_options(*stale, *max_age_ns, *min_revision));
-                overview(registry, leases, *of, read, page_size, page_token, limit)
+                overview(registry, leases, *of, read, page_size, page_token, timeout)
             };
             read_all_pages(page, OVERVIEW_PAGES_MAX).await
         }
@@ -133,34 +133,34 @@ async fn read_all_pages<F>(mut page: impl FnMut(String) -> F, pages_max: usize) 
 where
     F: Future<Output = Result<Page, Status>>,
 {
-    let mut whole = page(String::new()).await?;
+    let mut merged = page(String::new()).await?;
     for _ in 1..pages_max {
-        if whole.next.is_empty() {
+        if merged.next.is_empty() {
             break;
         }
-        let next = page(std::mem::take(&mut whole.next)).await?;
+        let next = page(std::mem::take(&mut merged.next)).await?;
         let revision = |header: &Option<v1::Header>| header.as_ref().map(|header| header.revision);
-        let fits = revision(&next.header) == revision(&whole.header) && next.head == whole.head;
-        if !fits && let Some(header) = &mut whole.header {
+        let is_consistent = revision(&next.header) == revision(&merged.header) && next.head == merged.head;
+        if !is_consistent && let Some(header) = &mut merged.header {
             header.revision = INVALID_REVISION;
         }
-        whole.records.extend(next.records);
-        whole.rows.extend(next.rows);
-        whole.next = next.next;
+        merged.records.extend(next.records);
+        merged.rows.extend(next.rows);
+        merged.next = next.next;
     }
-    Ok(whole.answer())
+    Ok(merged.into_response())
 }
 
 async fn list_page(
     mut registry: RegistryClient<Channel>,
     list: v1::ListRequest,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Page, Status> {
-    let answer = into_message(registry.list(with_timeout(list, limit))).await?;
+    let response = into_message(registry.list(with_timeout(list, timeout))).await?;
     Ok(Page::of_records(
-        answer.header,
-        answer.instances,
-        answer.next_page_token,
+        response.header,
+        response.instances,
+        response.next_page_token,
     ))
 }
 
@@ -172,7 +172,7 @@ async fn overview(
     read: Option<v1::ReadOptions>,
     page_size: i32,
     page_token: String,
-    limit: Duration,
+    timeout: Duration,
 ) -> Result<Page, Status> {
     match of {
         Overview::Lease(lease_id) => {
@@ -182,11 +182,11 @@ async fn overview(
                 page_size,
                 page_token,
             };
-            let answer = into_message(leases.get_lease(with_timeout(get, limit))).await?;
-            let held = answer.instances.iter().map(|key| Row::Held(key_from_wire(key)));
+            let response = into_message(leases.get_lease(with_timeout(get, timeout))).await?;
+            let rows = response.instances.iter().map(|key| Row::Held(key_from_wire(key)));
             Ok(Page {
-                head: answer.lease.as_ref().map(lease),
-                ..Page::of_rows(answer.header, held, answer.next_page_token)
+                head: response.lease.as_ref().map(lease),
+                ..Page::of_rows(response.header, rows, response.next_page_token)
             })
         }
         Overview::Leases => {
@@ -195,9 +195,9 @@ async fn overview(
                 page_size,
                 page_token,
             };
-            let answer = into_message(leases.list_leases(with_timeout(list, limit))).await?;
-            let rows = answer.leases.iter().map(lease);
-            Ok(Page::of_rows(answer.header, rows, answer.next_page_token))
+            let response = into_message(leases.list_leases(with_timeout(list, timeout))).await?;
+            let rows = response.leases.iter().map(lease);
+            Ok(Page::of_rows(response.header, rows, response.next_page_token))
         }
         Overview::Services => {
             let list = v1::ListServicesRequest {
@@ -207,9 +207,9 @@ async fn overview(
                 page_size,
                 page_token,
             };
-            let answer = into_message(registry.list_services(with_timeout(list, limit))).await?;
-            let rows = answer.services.iter().map(service);
-            Ok(Page::of_rows(answer.header, rows, answer.next_page_token))
+            let response = into_message(registry.list_services(with_timeout(list, timeout))).await?;
+            let rows = response.services.iter().map(service);
+            Ok(Page::of_rows(response.header, rows, response.next_page_token))
         }
         Overview::Namespaces => {
             let list = v1::ListNamespacesRequest {
@@ -217,20 +217,20 @@ async fn overview(
                 page_size,
                 page_token,
             };
-            let answer = into_message(registry.list_namespaces(with_timeout(list, limit))).await?;
-            let rows = answer.namespaces.iter().map(namespace);
-            Ok(Page::of_rows(answer.header, rows, answer.next_page_token))
+            let response = into_message(registry.list_namespaces(with_timeout(list, timeout))).await?;
+            let rows = response.namespaces.iter().map(namespace);
+            Ok(Page::of_rows(response.header, rows, response.next_page_token))
         }
     }
 }
 
 fn lease(lease: &v1::Lease) -> Row {
-    let span = |span: Option<_>| span.and_then(duration_from_proto);
+    let duration = |duration: Option<_>| duration.and_then(duration_from_proto);
     Row::Lease {
         lease: lease.lease_id,
         own: lease.own,
-        ttl_ms: span(lease.ttl).map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
-        remaining_ns: span(lease.remaining).map_or(u64::MAX, ns),
+        ttl_ms: duration(lease.ttl).map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+        remaining_ns: duration(lease.remaining).map_or(u64::MAX, ns),
         instances: count(lease.instances),
     }
 }
@@ -252,12 +252,12 @@ fn namespace(summary: &v1::NamespaceSummary) -> Row {
 }
 
 /// Converts a count, mapping negative values to `u32::MAX` so that the checkers reject them.
-fn count(told: i32) -> u32 {
-    u32::try_from(told).unwrap_or(u32::MAX)
+fn count(value: i32) -> u32 {
+    u32::try_from(value).unwrap_or(u32::MAX)
 }
 
-fn ns(span: Duration) -> u64 {
-    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+fn ns(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// Converts the read options to protobuf.

@@ -10,15 +10,15 @@ use super::session::{LogicalCall, Session, is_rejected, record_of};
 use crate::history::{Answer, Hold, Key, RenewOutcome, Reply, Request};
 
 /// The maximum number of instances that the client owns at once.
-const LIVES_MAX: usize = 5;
+const INSTANCES_MAX: usize = 5;
 /// The maximum number of attempts for an idempotent call.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// The client revisits an abandoned instance up to this long before or after its expiry.
-const AROUND_THE_END: Duration = Duration::from_millis(300);
+const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
 /// One incarnation of an instance, from its first Register to its end.
-struct OwnInstance {
+struct OwnedInstance {
     key: Key,
     incarnation: i64,
     /// The most recent Register. Resending it renews the lease.
@@ -34,65 +34,71 @@ struct OwnInstance {
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
-    let mut lives: Vec<OwnInstance> = Vec::new();
+    let mut instances: Vec<OwnedInstance> = Vec::new();
     while session.is_running() {
         let now = Instant::now();
-        if let Some(at) = lives.iter().position(|life| life.abandoned && life.due <= now) {
-            let life = lives.swap_remove(at);
-            return_to_abandoned(&mut session, life).await;
+        if let Some(index) = instances
+            .iter()
+            .position(|instance| instance.abandoned && instance.due <= now)
+        {
+            let instance = instances.swap_remove(index);
+            revisit_abandoned(&mut session, instance).await;
         }
-        if lives.iter().any(|life| !life.abandoned && life.due <= now) {
-            renew(&mut session, &mut lives).await;
+        if instances
+            .iter()
+            .any(|instance| !instance.abandoned && instance.due <= now)
+        {
+            renew(&mut session, &mut instances).await;
         } else {
-            act(&mut session, &mut lives).await;
+            random_action(&mut session, &mut instances).await;
         }
         session.think().await;
     }
 }
 
 /// Revisits an abandoned instance, and sometimes races its expiry with a renewal or a resent Register.
-async fn return_to_abandoned(session: &mut Session, mut life: OwnInstance) {
+async fn revisit_abandoned(session: &mut Session, mut instance: OwnedInstance) {
     match session.rng.random_range(0..4) {
         0 => {
-            let leases = vec![life.lease];
+            let leases = vec![instance.lease];
             let mut renew = session.call(Request::Renew { leases, stream: false });
             session.attempt(&mut renew).await;
         }
         1 => {
-            send_register(session, &mut life, 1).await;
+            send_register(session, &mut instance, 1).await;
         }
         _ => {}
     }
 }
 
 /// Takes one random action.
-async fn act(session: &mut Session, lives: &mut Vec<OwnInstance>) {
-    let chance = session.rng.random_range(0..100);
-    let some = (!lives.is_empty()).then(|| session.rng.random_range(0..lives.len()));
-    match (chance, some) {
-        (0..30, _) if lives.len() < LIVES_MAX => lives.extend(begin(session).await),
-        (30..50, Some(at)) => change(session, &mut lives[at]).await,
-        (50..62, Some(at)) => {
-            let life = lives.swap_remove(at);
-            end(session, life).await;
+async fn random_action(session: &mut Session, instances: &mut Vec<OwnedInstance>) {
+    let roll = session.rng.random_range(0..100);
+    let target = (!instances.is_empty()).then(|| session.rng.random_range(0..instances.len()));
+    match (roll, target) {
+        (0..30, _) if instances.len() < INSTANCES_MAX => instances.extend(register_instance(session).await),
+        (30..50, Some(index)) => change(session, &mut instances[index]).await,
+        (50..62, Some(index)) => {
+            let instance = instances.swap_remove(index);
+            deregister_instance(session, instance).await;
         }
         // Abandon the instance. It expires unless another client takes it over.
-        (62..72, Some(at)) if lives[at].lease != 0 => {
-            let late = session.rng.random_range(Duration::ZERO..AROUND_THE_END * 2);
-            lives[at].abandoned = true;
-            lives[at].due = Instant::now() + lives[at].ttl + late - AROUND_THE_END;
+        (62..72, Some(index)) if instances[index].lease != 0 => {
+            let jitter = session.rng.random_range(Duration::ZERO..EXPIRY_JITTER * 2);
+            instances[index].abandoned = true;
+            instances[index].due = Instant::now() + instances[index].ttl + jitter - EXPIRY_JITTER;
         }
         _ => {}
     }
 }
 
 /// Registers a new incarnation, under either a private key or a key that other clients contend for.
-async fn begin(session: &mut Session) -> Option<OwnInstance> {
+async fn register_instance(session: &mut Session) -> Option<OwnedInstance> {
     let key = if session.rng.random_bool(0.6) {
         content::contended_key(&mut session.rng, &session.options)
     } else {
         let service = content::random_service(&mut session.rng, &session.options);
-        let id = format!("c{}-{}", session.number, session.rng.random_range(0..4));
+        let id = format!("c{}-{}", session.client_id, session.rng.random_range(0..4));
         content::key(&service, &id)
     };
     let incarnation = session.incarnation();
@@ -106,7 +112,7 @@ async fn begin(session: &mut Session) -> Option<OwnInstance> {
         2 => Some(session.last_revision),
         _ => None,
     };
-    let mut life = OwnInstance {
+    let mut instance = OwnedInstance {
         register: session.register(&key, incarnation, hold, expected),
         key,
         incarnation,
@@ -116,74 +122,78 @@ async fn begin(session: &mut Session) -> Option<OwnInstance> {
         abandoned: false,
     };
     // Without a request id, a conditional write can't be retried: it would conflict with its own first attempt.
-    let tries = if expected.is_some() { 1 } else { TRIES };
-    let goes_on = send_register(session, &mut life, tries).await;
-    (goes_on && expected.is_none() || life.lease != 0).then_some(life)
+    let max_attempts = if expected.is_some() { 1 } else { ATTEMPTS_MAX };
+    let is_active = send_register(session, &mut instance, max_attempts).await;
+    (is_active && expected.is_none() || instance.lease != 0).then_some(instance)
 }
 
 /// Sends or resends the instance's Register. Returns false if it was rejected.
-async fn send_register(session: &mut Session, life: &mut OwnInstance, tries: u32) -> bool {
-    let began = Instant::now();
-    if life.register.is_begun() {
-        life.register = session.same_request(&life.register);
+async fn send_register(session: &mut Session, instance: &mut OwnedInstance, max_attempts: u32) -> bool {
+    let sent_at = Instant::now();
+    if instance.register.was_sent() {
+        instance.register = session.same_request(&instance.register);
     }
-    let answer = session.call_until_settled(&mut life.register, tries).await;
+    let answer = session.call_with_retries(&mut instance.register, max_attempts).await;
     match &answer {
         Answer::Done { .. } => {
-            life.lease = record_of(&answer).map_or(0, |record| record.lease);
-            life.due = began + life.ttl / 3;
-            if let Request::Register { expected, .. } = &mut life.register.request
+            instance.lease = record_of(&answer).map_or(0, |record| record.lease);
+            instance.due = sent_at + instance.ttl / 3;
+            if let Request::Register { expected, .. } = &mut instance.register.request
                 && expected.is_some()
             {
                 // Later Registers only renew the lease, so they need a new request without the expected revision.
-                let (key, incarnation, ttl_ms) = (life.key.clone(), life.incarnation, millis(life.ttl));
-                let looks = life.register.fields.clone();
-                life.register = session.register(&key, incarnation, Hold::Own { ttl_ms }, None);
-                life.register.fields = looks;
+                let (key, incarnation, ttl_ms) = (instance.key.clone(), instance.incarnation, millis(instance.ttl));
+                let fields = instance.register.fields.clone();
+                instance.register = session.register(&key, incarnation, Hold::Own { ttl_ms }, None);
+                instance.register.fields = fields;
             }
             true
         }
         // Either a newer incarnation has taken over, or the expected revision didn't match.
         Answer::Rejected { .. } => false,
         Answer::Failed { .. } | Answer::Unknown { .. } => {
-            life.due = Instant::now();
+            instance.due = Instant::now();
             true
         }
     }
 }
 
 /// Renews all instances that are due, either with Renew or by resending their Registers.
-async fn renew(session: &mut Session, lives: &mut Vec<OwnInstance>) {
+async fn renew(session: &mut Session, instances: &mut Vec<OwnedInstance>) {
     let now = Instant::now();
-    let due: Vec<usize> = (0..lives.len())
-        .filter(|&at| !lives[at].abandoned && lives[at].due <= now)
+    let due: Vec<usize> = (0..instances.len())
+        .filter(|&index| !instances[index].abandoned && instances[index].due <= now)
         .collect();
     if session.rng.random_bool(0.5) {
-        let mut over = Vec::new();
-        for at in due {
-            if !send_register(session, &mut lives[at], 1).await {
-                over.push(at);
+        let mut ended = Vec::new();
+        for index in due {
+            if !send_register(session, &mut instances[index], 1).await {
+                ended.push(index);
             }
         }
-        for at in over.into_iter().rev() {
-            lives.swap_remove(at);
+        for index in ended.into_iter().rev() {
+            instances.swap_remove(index);
         }
         return;
     }
-    let leases: Vec<i64> = due.iter().map(|&at| lives[at].lease).filter(|&id| id != 0).collect();
+    let leases: Vec<i64> = due
+        .iter()
+        .map(|&index| instances[index].lease)
+        .filter(|&id| id != 0)
+        .collect();
     let mut answer = None;
     if !leases.is_empty() {
         let mut call = session.call(Request::Renew { leases, stream: false });
         answer = Some(session.attempt(&mut call).await);
     }
-    for at in due {
-        let life = &mut lives[at];
-        match answer.as_ref().and_then(|answer| outcome(answer, life.lease)) {
-            Some(RenewOutcome::Renewed) => life.due = now + life.ttl / 3,
-            Some(RenewOutcome::NotFound) => life.lease = 0,
+    for index in due {
+        let instance = &mut instances[index];
+        match answer.as_ref().and_then(|answer| outcome(answer, instance.lease)) {
+            Some(RenewOutcome::Renewed) => instance.due = now + instance.ttl / 3,
+            Some(RenewOutcome::NotFound) => instance.lease = 0,
             // An unconfirmed lease stays due and is retried. Instances without a known lease wait for another TTL.
-            Some(RenewOutcome::Unconfirmed) | None if life.lease != 0 => {}
-            Some(RenewOutcome::Unconfirmed) | None => life.due = now + life.ttl,
+            Some(RenewOutcome::Unconfirmed) | None if instance.lease != 0 => {}
+            Some(RenewOutcome::Unconfirmed) | None => instance.due = now + instance.ttl,
         }
     }
 }
@@ -205,40 +215,40 @@ fn outcome(answer: &Answer, lease: i64) -> Option<RenewOutcome> {
 }
 
 /// Re-registers the same incarnation with different fields.
-async fn change(session: &mut Session, life: &mut OwnInstance) {
-    if life.abandoned {
+async fn change(session: &mut Session, instance: &mut OwnedInstance) {
+    if instance.abandoned {
         return;
     }
-    let ttl_ms = millis(life.ttl);
-    let hold = match life.register.request {
+    let ttl_ms = millis(instance.ttl);
+    let hold = match instance.register.request {
         Request::Register {
             hold: Hold::Permanent, ..
         } => Hold::Permanent,
         _ => Hold::Own { ttl_ms },
     };
-    life.register = session.register(&life.key, life.incarnation, hold, None);
-    if !send_register(session, life, TRIES).await {
-        life.abandoned = true;
+    instance.register = session.register(&instance.key, instance.incarnation, hold, None);
+    if !send_register(session, instance, ATTEMPTS_MAX).await {
+        instance.abandoned = true;
     }
 }
 
 /// Deregisters an instance. Sometimes follows up with a Register, which must be fenced.
-async fn end(session: &mut Session, life: OwnInstance) {
+async fn deregister_instance(session: &mut Session, instance: OwnedInstance) {
     let mut deregister = session.call(Request::Deregister {
-        key: life.key.clone(),
-        incarnation: life.incarnation,
+        key: instance.key.clone(),
+        incarnation: instance.incarnation,
         expected: None,
     });
-    let answer = session.call_until_settled(&mut deregister, TRIES).await;
-    let over = matches!(answer, Answer::Done { .. }) || is_rejected(&answer, "FENCED");
-    if over && session.rng.random_bool(0.3) {
+    let answer = session.call_with_retries(&mut deregister, ATTEMPTS_MAX).await;
+    let ended = matches!(answer, Answer::Done { .. }) || is_rejected(&answer, "FENCED");
+    if ended && session.rng.random_bool(0.3) {
         // The fence must outlive the record.
-        let ttl_ms = millis(life.ttl);
-        let mut again = session.register(&life.key, life.incarnation, Hold::Own { ttl_ms }, None);
-        session.call_until_settled(&mut again, TRIES).await;
+        let ttl_ms = millis(instance.ttl);
+        let mut late_register = session.register(&instance.key, instance.incarnation, Hold::Own { ttl_ms }, None);
+        session.call_with_retries(&mut late_register, ATTEMPTS_MAX).await;
     }
 }
 
-fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -23,7 +23,7 @@ use crate::history::{Answer, RenewOutcome, Reply, Request};
 /// The maximum number of in-flight messages per stream.
 const IN_FLIGHT_MAX: usize = 48;
 /// A stream is abandoned after waiting this long for any response. Nodes respond to each message within 5 s.
-const SILENCE_MAX: Duration = Duration::from_secs(6);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The interval for checking [`RESPONSE_TIMEOUT`].
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of leases in a message.
@@ -31,9 +31,9 @@ const CHUNK_MAX: usize = 40;
 
 /// The ids of the leases to keep alive, shared between a client and its renewal stream.
 #[derive(Clone, Default)]
-pub(super) struct KeptLeases(Arc<Mutex<BTreeSet<i64>>>);
+pub(super) struct ActiveLeases(Arc<Mutex<BTreeSet<i64>>>);
 
-impl KeptLeases {
+impl ActiveLeases {
     pub(super) fn add(&self, lease: i64) {
         self.set().insert(lease);
     }
@@ -57,11 +57,11 @@ impl KeptLeases {
 }
 
 /// The reason why a stream ended.
-enum End {
+enum StreamEnd {
     /// The client or its renewals were stopped.
     Stopped,
     /// The client decided to switch nodes, although the stream was healthy.
-    Left,
+    SwitchedNode,
     /// The stream couldn't be opened. Holds the result to record for the messages that were already queued.
     Refused(Answer),
     /// The stream failed with the given reason.
@@ -70,23 +70,28 @@ enum End {
 
 struct Stream {
     requests: mpsc::Sender<v1::RenewRequest>,
-    answers: Streaming<v1::RenewResponse>,
+    responses: Streaming<v1::RenewResponse>,
 }
 
 /// Renews all of `active_leases` every `period`, until cancelled.
-pub(super) async fn renew(mut session: Session, kept: KeptLeases, period: Duration, until: CancellationToken) {
-    while !until.is_cancelled() && session.is_running() {
-        let mut under_way: BTreeMap<i64, OpenCall> = BTreeMap::new();
-        let end = one_stream(&mut session, &kept, period, &until, &mut under_way).await;
+pub(super) async fn renew(
+    mut session: Session,
+    active_leases: ActiveLeases,
+    period: Duration,
+    cancel: CancellationToken,
+) {
+    while !cancel.is_cancelled() && session.is_running() {
+        let mut in_flight: BTreeMap<i64, OpenCall> = BTreeMap::new();
+        let end = run_stream(&mut session, &active_leases, period, &cancel, &mut in_flight).await;
         let unknown = |reason: &str| Answer::Unknown {
             reason: reason.to_owned(),
         };
         let answer = match end {
-            End::Stopped | End::Left => unknown("LEFT"),
-            End::Refused(answer) => answer,
-            End::Broken(reason) => unknown(&reason),
+            StreamEnd::Stopped | StreamEnd::SwitchedNode => unknown("LEFT"),
+            StreamEnd::Refused(answer) => answer,
+            StreamEnd::Broken(reason) => unknown(&reason),
         };
-        for open in under_way.into_values() {
+        for open in in_flight.into_values() {
             open.end(answer.clone());
         }
         session.switch_node();
@@ -94,62 +99,62 @@ pub(super) async fn renew(mut session: Session, kept: KeptLeases, period: Durati
         let pause = Duration::from_millis(session.rng.random_range(5..100));
         tokio::select! {
             () = session.sleep(pause) => {}
-            () = until.cancelled() => {}
+            () = cancel.cancelled() => {}
         }
     }
 }
 
 /// Runs a stream to one node until it fails or the client randomly switches nodes.
-async fn one_stream(
+async fn run_stream(
     session: &mut Session,
-    kept: &KeptLeases,
+    active_leases: &ActiveLeases,
     period: Duration,
-    until: &CancellationToken,
-    under_way: &mut BTreeMap<i64, OpenCall>,
-) -> End {
+    cancel: &CancellationToken,
+    in_flight: &mut BTreeMap<i64, OpenCall>,
+) -> StreamEnd {
     let (requests, outgoing) = mpsc::channel(IN_FLIGHT_MAX);
     let mut seq = 0;
     // Queue the first messages before opening the stream, because a node might not respond until it receives a message.
-    send_all(session, kept, &requests, under_way, &mut seq);
+    send_all(session, active_leases, &requests, in_flight, &mut seq);
     let mut due = Instant::now() + period;
-    let answers = tokio::select! {
-        answers = open(session, outgoing) => answers,
-        () = until.cancelled() => return End::Stopped,
-        () = session.stop.cancelled() => return End::Stopped,
+    let responses = tokio::select! {
+        responses = open(session, outgoing) => responses,
+        () = cancel.cancelled() => return StreamEnd::Stopped,
+        () = session.stop.cancelled() => return StreamEnd::Stopped,
     };
-    let mut stream = match answers {
-        Ok(answers) => Stream { requests, answers },
-        Err(status) => return End::Refused(classify_write(&status)),
+    let mut stream = match responses {
+        Ok(responses) => Stream { requests, responses },
+        Err(status) => return StreamEnd::Refused(classify_write(&status)),
     };
-    let mut heard = Instant::now();
+    let mut last_activity = Instant::now();
     let stop = session.stop.clone();
     loop {
-        let woken = tokio::select! {
-            message = stream.answers.message() => Some(message),
+        let received = tokio::select! {
+            message = stream.responses.message() => Some(message),
             () = tokio::time::sleep_until(due.min(Instant::now() + CHECK_INTERVAL)) => None,
-            () = until.cancelled() => return End::Stopped,
-            () = stop.cancelled() => return End::Stopped,
+            () = cancel.cancelled() => return StreamEnd::Stopped,
+            () = stop.cancelled() => return StreamEnd::Stopped,
         };
-        match woken {
+        match received {
             Some(Ok(Some(response))) => {
-                heard = Instant::now();
-                take(session, kept, response, under_way);
+                last_activity = Instant::now();
+                handle_response(session, active_leases, response, in_flight);
             }
-            Some(Ok(None)) => return End::Broken("ENDED".to_owned()),
-            Some(Err(status)) => return End::Broken(reason(&status)),
+            Some(Ok(None)) => return StreamEnd::Broken("ENDED".to_owned()),
+            Some(Err(status)) => return StreamEnd::Broken(reason(&status)),
             None => {}
         }
-        if under_way.is_empty() {
-            heard = Instant::now();
+        if in_flight.is_empty() {
+            last_activity = Instant::now();
         }
-        if heard.elapsed() > SILENCE_MAX {
-            return End::Broken(DEADLINE.to_owned());
+        if last_activity.elapsed() > RESPONSE_TIMEOUT {
+            return StreamEnd::Broken(DEADLINE.to_owned());
         }
         if due <= Instant::now() {
             if session.rng.random_bool(0.03) {
-                return End::Left;
+                return StreamEnd::SwitchedNode;
             }
-            send_all(session, kept, &stream.requests, under_way, &mut seq);
+            send_all(session, active_leases, &stream.requests, in_flight, &mut seq);
             due = Instant::now() + period;
         }
     }
@@ -162,7 +167,7 @@ async fn open(
     let (_, channel) = session.node();
     let mut leases = LeasesClient::new(channel);
     let opening = leases.keep_alive(ReceiverStream::new(outgoing));
-    match tokio::time::timeout(SILENCE_MAX, opening).await {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, opening).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_elapsed) => Err(Status::deadline_exceeded("timed out opening the stream")),
     }
@@ -172,15 +177,15 @@ async fn open(
 /// for the next round.
 fn send_all(
     session: &mut Session,
-    kept: &KeptLeases,
+    active_leases: &ActiveLeases,
     requests: &mpsc::Sender<v1::RenewRequest>,
-    under_way: &mut BTreeMap<i64, OpenCall>,
+    in_flight: &mut BTreeMap<i64, OpenCall>,
     seq: &mut i64,
 ) {
-    let mut all = kept.all();
+    let mut all = active_leases.all();
     all.shuffle(&mut session.rng);
     let mut rest = all.as_slice();
-    while !rest.is_empty() && under_way.len() < IN_FLIGHT_MAX {
+    while !rest.is_empty() && in_flight.len() < IN_FLIGHT_MAX {
         let (chunk, others) = rest.split_at(session.rng.random_range(1..=CHUNK_MAX).min(rest.len()));
         rest = others;
         *seq += 1;
@@ -196,7 +201,7 @@ fn send_all(
         };
         match requests.try_send(message) {
             Ok(()) => {
-                under_way.insert(*seq, open);
+                in_flight.insert(*seq, open);
             }
             Err(_full) => {
                 open.end(Answer::Failed {
@@ -209,18 +214,18 @@ fn send_all(
 }
 
 /// Records the response to a message. Ignores responses to messages that were never sent.
-fn take(
+fn handle_response(
     session: &mut Session,
-    kept: &KeptLeases,
+    active_leases: &ActiveLeases,
     response: v1::RenewResponse,
-    under_way: &mut BTreeMap<i64, OpenCall>,
+    in_flight: &mut BTreeMap<i64, OpenCall>,
 ) {
-    let Some(open) = under_way.remove(&response.seq) else {
+    let Some(open) = in_flight.remove(&response.seq) else {
         return;
     };
     let results = renewed(response.header.as_ref(), &response.results);
     for result in results.iter().filter(|result| result.outcome == RenewOutcome::NotFound) {
-        kept.abandon(result.lease);
+        active_leases.abandon(result.lease);
     }
     let header = response.header.unwrap_or_default();
     session.last_revision = session.last_revision.max(header.revision);

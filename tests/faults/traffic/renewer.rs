@@ -12,16 +12,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     content,
-    renewals::{KeptLeases, renew},
+    renewals::{ActiveLeases, renew},
     session::Session,
 };
 use crate::history::{Answer, Hold, Request};
 
 /// The maximum number of attempts for an idempotent call.
-const TRIES: u32 = 2;
+const ATTEMPTS_MAX: u32 = 2;
 
 /// A late renewal is scheduled up to this long before or after the abandoned lease expires.
-const AROUND_THE_END: Duration = Duration::from_millis(300);
+const EXPIRY_JITTER: Duration = Duration::from_millis(300);
 
 /// The TTL of each lease that may still exist, and the times at which abandoned leases are renewed again.
 #[derive(Default)]
@@ -32,84 +32,84 @@ struct Leases {
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
-    let kept = KeptLeases::default();
+    let active_leases = ActiveLeases::default();
     let mut leases = Leases::default();
-    let enough = CancellationToken::new();
+    let stop_renewals = CancellationToken::new();
     let period = session.options.ttl.start / 4;
-    let renewing = renew(session.fork(), kept.clone(), period, enough.clone());
-    let granting = async {
+    let renew_loop = renew(session.fork(), active_leases.clone(), period, stop_renewals.clone());
+    let grant_loop = async {
         while session.is_running() {
-            change_leases(&mut session, &kept, &mut leases).await;
+            change_leases(&mut session, &active_leases, &mut leases).await;
             session.think().await;
         }
-        enough.cancel();
+        stop_renewals.cancel();
     };
-    tokio::join!(renewing, granting);
+    tokio::join!(renew_loop, grant_loop);
 }
 
 /// Grants, revokes or abandons leases, and renews abandoned ones again when they are due.
-async fn change_leases(session: &mut Session, kept: &KeptLeases, leases: &mut Leases) {
+async fn change_leases(session: &mut Session, active_leases: &ActiveLeases, leases: &mut Leases) {
     let now = Instant::now();
     while let Some(lease) = first_due(&leases.renew_again_at, now) {
         leases.renew_again_at.remove(&lease);
-        kept.add(lease);
+        active_leases.add(lease);
     }
-    let all = kept.all();
+    let lease_ids = active_leases.all();
     leases
         .ttl
-        .retain(|lease, _| all.contains(lease) || leases.renew_again_at.contains_key(lease));
-    let wanted = usize::try_from(session.options.renewer_leases).unwrap_or(usize::MAX);
-    if all.len() < wanted && session.rng.random_bool(0.8) {
-        grant(session, kept, leases).await;
-    } else if let Some(&lease) = all.choose(&mut session.rng) {
+        .retain(|lease, _| lease_ids.contains(lease) || leases.renew_again_at.contains_key(lease));
+    let target_count = usize::try_from(session.options.renewer_leases).unwrap_or(usize::MAX);
+    if lease_ids.len() < target_count && session.rng.random_bool(0.8) {
+        grant(session, active_leases, leases).await;
+    } else if let Some(&lease) = lease_ids.choose(&mut session.rng) {
         if session.rng.random_bool(0.3) {
             // The stream continues to renew the lease until a response says that it doesn't exist.
             let mut revoke = session.call(Request::Revoke { lease });
-            session.call_until_settled(&mut revoke, TRIES).await;
+            session.call_with_retries(&mut revoke, ATTEMPTS_MAX).await;
         } else if session.rng.random_bool(0.3) {
-            abandon_some(session, kept, leases, all);
+            abandon_some(session, active_leases, leases, lease_ids);
         }
     }
 }
 
-fn first_due(remembered: &BTreeMap<i64, Instant>, now: Instant) -> Option<i64> {
-    let mut due = remembered.iter().filter(|(_, at)| **at <= now);
+fn first_due(schedule: &BTreeMap<i64, Instant>, now: Instant) -> Option<i64> {
+    let mut due = schedule.iter().filter(|(_, at)| **at <= now);
     due.next().map(|(&lease, _)| lease)
 }
 
 /// Abandons several leases at once, and schedules about half of them for a renewal that races with their expiry.
-fn abandon_some(session: &mut Session, kept: &KeptLeases, leases: &mut Leases, mut all: Vec<i64>) {
-    all.shuffle(&mut session.rng);
-    all.truncate(session.rng.random_range(1..=all.len()));
-    for lease in all {
-        kept.abandon(lease);
+fn abandon_some(session: &mut Session, active_leases: &ActiveLeases, leases: &mut Leases, mut lease_ids: Vec<i64>) {
+    lease_ids.shuffle(&mut session.rng);
+    lease_ids.truncate(session.rng.random_range(1..=lease_ids.len()));
+    for lease in lease_ids {
+        active_leases.abandon(lease);
         if let Some(ttl) = leases.ttl.get(&lease)
             && session.rng.random_bool(0.5)
         {
-            let late = session.rng.random_range(Duration::ZERO..AROUND_THE_END * 2);
-            let at = Instant::now() + *ttl + late;
-            leases.renew_again_at.insert(lease, at - AROUND_THE_END);
+            let jitter = session.rng.random_range(Duration::ZERO..EXPIRY_JITTER * 2);
+            let at = Instant::now() + *ttl + jitter;
+            leases.renew_again_at.insert(lease, at - EXPIRY_JITTER);
         }
     }
 }
 
-async fn grant(session: &mut Session, kept: &KeptLeases, leases: &mut Leases) {
+async fn grant(session: &mut Session, active_leases: &ActiveLeases, leases: &mut Leases) {
     let (lease, ttl_ms) = (session.lease_id(), session.ttl_ms());
     let mut grant = session.call(Request::Grant { lease, ttl_ms });
-    let answer = session.call_until_settled(&mut grant, TRIES).await;
+    let answer = session.call_with_retries(&mut grant, ATTEMPTS_MAX).await;
     if !matches!(answer, Answer::Done { .. }) {
         return;
     }
-    kept.add(lease);
+    active_leases.add(lease);
     leases.ttl.insert(lease, Duration::from_millis(ttl_ms));
     if session.rng.random_bool(0.5) {
         let service = content::random_service(&mut session.rng, &session.options);
         let key = content::key(
             &service,
-            &format!("r{}-{}", session.number, session.rng.random_range(0..20)),
+            &format!("r{}-{}", session.client_id, session.rng.random_range(0..20)),
         );
         let incarnation = session.incarnation();
         let mut register = session.register(&key, incarnation, Hold::Lease(lease), None);
-        session.call_until_settled(&mut register, TRIES).await;
+        session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
     }
 }

@@ -20,7 +20,7 @@ use super::{
 use crate::history::{Answer, Hold, RenewOutcome, Renewed, Reply, Request};
 
 /// The client keeps waiting for a response this long past the request's deadline.
-const GRACE: Duration = Duration::from_millis(100);
+const GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// The sentinel revision for a malformed response, e.g. a missing header or pages from different revisions. No state
 /// has this revision, so the checkers reject the response.
 pub(super) const INVALID_REVISION: i64 = -1;
@@ -39,9 +39,9 @@ pub(super) struct ApiResponse {
 }
 
 /// Sends a request once and waits for the response until the deadline.
-pub(super) async fn send(channel: Channel, call: &LogicalCall, limit: Duration) -> AttemptResult {
+pub(super) async fn send(channel: Channel, call: &LogicalCall, timeout: Duration) -> AttemptResult {
     let is_read = call.request.is_read();
-    match tokio::time::timeout(limit + GRACE, exchange(channel, call, limit)).await {
+    match tokio::time::timeout(timeout + GRACE_PERIOD, exchange(channel, call, timeout)).await {
         Ok(Ok(ApiResponse { header, reply })) => AttemptResult {
             answer: Answer::Done {
                 revision: header.revision,
@@ -73,21 +73,21 @@ pub(super) async fn send(channel: Channel, call: &LogicalCall, limit: Duration) 
 }
 
 #[allow(clippy::too_many_lines, reason = "one arm for each method of the API")]
-async fn exchange(channel: Channel, call: &LogicalCall, limit: Duration) -> Result<ApiResponse, Status> {
+async fn exchange(channel: Channel, call: &LogicalCall, timeout: Duration) -> Result<ApiResponse, Status> {
     let mut registry = RegistryClient::new(channel.clone());
     let mut leases = LeasesClient::new(channel);
     let request_id = call.request_id.clone().unwrap_or_default();
     match &call.request {
         Request::Register { .. } => {
-            let request = with_timeout(register_to_wire(call), limit);
-            let answer = into_message(registry.register(request)).await?;
-            Ok(of_record(answer.header, answer.instance))
+            let request = with_timeout(register_to_wire(call), timeout);
+            let response = into_message(registry.register(request)).await?;
+            Ok(record_response(response.header, response.instance))
         }
         Request::BatchRegister { .. } => {
-            let request = with_timeout(batch_to_wire(call), limit);
-            let answer = into_message(registry.batch_register(request)).await?;
-            let changed = answer.changed;
-            Ok(api_response(answer.header, Reply::Batch { changed }))
+            let request = with_timeout(batch_to_wire(call), timeout);
+            let response = into_message(registry.batch_register(request)).await?;
+            let changed = response.changed;
+            Ok(api_response(response.header, Reply::Batch { changed }))
         }
         Request::Update {
             key,
@@ -100,8 +100,8 @@ async fn exchange(channel: Channel, call: &LogicalCall, limit: Duration) -> Resu
                 expected_mod_revision: *expected,
                 ..call.fields.update(key, *incarnation, mark)
             };
-            let answer = into_message(registry.update(with_timeout(update, limit))).await?;
-            Ok(of_record(answer.header, answer.instance))
+            let response = into_message(registry.update(with_timeout(update, timeout))).await?;
+            Ok(record_response(response.header, response.instance))
         }
         Request::Deregister {
             key,
@@ -115,9 +115,9 @@ async fn exchange(channel: Channel, call: &LogicalCall, limit: Duration) -> Resu
                 lease_id: 0,
                 request_id,
             };
-            let answer = into_message(registry.deregister(with_timeout(deregister, limit))).await?;
-            let existed = answer.existed;
-            Ok(api_response(answer.header, Reply::Gone { existed }))
+            let response = into_message(registry.deregister(with_timeout(deregister, timeout))).await?;
+            let existed = response.existed;
+            Ok(api_response(response.header, Reply::Gone { existed }))
         }
         Request::Grant { lease, ttl_ms } => {
             let grant = v1::GrantLeaseRequest {
@@ -125,35 +125,35 @@ async fn exchange(channel: Channel, call: &LogicalCall, limit: Duration) -> Resu
                 ttl: Some(duration_to_proto(Duration::from_millis(*ttl_ms))),
                 request_id,
             };
-            let answer = into_message(leases.grant_lease(with_timeout(grant, limit))).await?;
-            let granted = answer.lease.unwrap_or_default();
+            let response = into_message(leases.grant_lease(with_timeout(grant, timeout))).await?;
+            let granted = response.lease.unwrap_or_default();
             let ttl = granted.ttl.and_then(duration_from_proto).unwrap_or_default();
             let reply = Reply::Lease {
                 lease: granted.lease_id,
                 ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
             };
-            Ok(api_response(answer.header, reply))
+            Ok(api_response(response.header, reply))
         }
         Request::Revoke { lease } => {
             let revoke = v1::RevokeLeaseRequest {
                 lease_id: *lease,
                 request_id,
             };
-            let answer = into_message(leases.revoke_lease(with_timeout(revoke, limit))).await?;
-            let existed = answer.existed;
-            Ok(api_response(answer.header, Reply::Gone { existed }))
+            let response = into_message(leases.revoke_lease(with_timeout(revoke, timeout))).await?;
+            let existed = response.existed;
+            Ok(api_response(response.header, Reply::Gone { existed }))
         }
         Request::Renew { leases: ids, .. } => {
             let renew = v1::RenewRequest {
                 seq: 0,
                 lease_ids: ids.clone(),
             };
-            let answer = into_message(leases.renew(with_timeout(renew, limit))).await?;
-            let results = renewed(answer.header.as_ref(), &answer.results);
-            Ok(api_response(answer.header, Reply::Renewed(results)))
+            let response = into_message(leases.renew(with_timeout(renew, timeout))).await?;
+            let results = renewed(response.header.as_ref(), &response.results);
+            Ok(api_response(response.header, Reply::Renewed(results)))
         }
         Request::Get { .. } | Request::List { .. } | Request::Overview { .. } => {
-            read(registry, leases, call, limit).await
+            read(registry, leases, call, timeout).await
         }
     }
 }
@@ -209,7 +209,7 @@ fn batch_to_wire(call: &LogicalCall) -> v1::BatchRegisterRequest {
 
 /// Converts the results of a renewal.
 pub(super) fn renewed(header: Option<&v1::Header>, results: &[v1::RenewResult]) -> Vec<Renewed> {
-    let one = |result: &v1::RenewResult| Renewed {
+    let convert = |result: &v1::RenewResult| Renewed {
         lease: result.lease_id,
         outcome: match result.outcome() {
             Outcome::Renewed => RenewOutcome::Renewed,
@@ -219,10 +219,10 @@ pub(super) fn renewed(header: Option<&v1::Header>, results: &[v1::RenewResult]) 
         instances: u32::try_from(result.instances).unwrap_or(0),
         stale: header.map(|header| header.stale),
     };
-    results.iter().map(one).collect()
+    results.iter().map(convert).collect()
 }
 
-fn of_record(header: Option<v1::Header>, instance: Option<v1::Instance>) -> ApiResponse {
+fn record_response(header: Option<v1::Header>, instance: Option<v1::Instance>) -> ApiResponse {
     api_response(header, Reply::Record(record(instance.unwrap_or_default())))
 }
 
@@ -236,13 +236,13 @@ pub(super) fn api_response(header: Option<v1::Header>, reply: Reply) -> ApiRespo
 }
 
 /// Wraps a message in a request with a gRPC timeout.
-pub(super) fn with_timeout<Q>(message: Q, limit: Duration) -> tonic::Request<Q> {
+pub(super) fn with_timeout<Q>(message: Q, timeout: Duration) -> tonic::Request<Q> {
     let mut request = tonic::Request::new(message);
-    request.set_timeout(limit);
+    request.set_timeout(timeout);
     request
 }
 
 /// Awaits a response and discards its gRPC metadata.
-pub(super) async fn into_message<R>(answer: impl Future<Output = Result<Response<R>, Status>>) -> Result<R, Status> {
-    answer.await.map(Response::into_inner)
+pub(super) async fn into_message<R>(response: impl Future<Output = Result<Response<R>, Status>>) -> Result<R, Status> {
+    response.await.map(Response::into_inner)
 }

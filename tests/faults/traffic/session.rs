@@ -23,8 +23,8 @@ use crate::{
 /// The retry budget for a write with a request id. Together with [`ATTEMPT_TIMEOUT`] and [`ROUND_BACKOFF`], it mirrors
 /// the client library's retry policy (`crates/client/src/retry.rs`).
 const RETRY_DURATION: Duration = Duration::from_secs(10);
-const ATTEMPT_MAX: Duration = Duration::from_secs(2);
-const ROUND_PAUSE: std::ops::RangeInclusive<Duration> = Duration::from_millis(25)..=Duration::from_millis(200);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+const ROUND_BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(25)..=Duration::from_millis(200);
 /// Failures that are worth retrying on another node.
 const RETRYABLE: [&str; 7] = [
     "NO_LEADER",
@@ -36,13 +36,13 @@ const RETRYABLE: [&str; 7] = [
     UNREACHABLE,
 ];
 /// The backoff after a failed attempt.
-const RETRY_PAUSE: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(80);
+const RETRY_BACKOFF: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(80);
 /// The percentage of calls that use a [`LONG_DEADLINE`].
 const LONG_DEADLINE_PERCENT: u32 = 12;
 /// Deadlines long enough for the server's own 5 s limit to fire first.
 const LONG_DEADLINE: std::ops::Range<Duration> = Duration::from_secs(6)..Duration::from_secs(8);
 /// A multiplier that maps consecutive client ids to well-separated RNG seeds.
-const SEED_STEP: u64 = 0x9E37_79B9_7F4A_7C15;
+const SEED_MULTIPLIER: u64 = 0x9E37_79B9_7F4A_7C15;
 
 /// A call, which may have several attempts. All of them send the same request.
 #[derive(Clone, Debug)]
@@ -60,14 +60,14 @@ pub(super) struct LogicalCall {
 
 impl LogicalCall {
     /// Returns true if at least one attempt was made.
-    pub(super) fn is_begun(&self) -> bool {
+    pub(super) fn was_sent(&self) -> bool {
         self.attempts > 0
     }
 
     /// Returns the digest of the fields that the request sets.
-    fn asked(&self) -> u64 {
+    fn digest(&self) -> u64 {
         let instance = |key: &str, incarnation, mark: &str| {
-            content::parts_of_instance(&self.fields.instance(key, incarnation, mark))
+            content::instance_digest_fields(&self.fields.instance(key, incarnation, mark))
         };
         match &self.request {
             Request::Register {
@@ -81,7 +81,11 @@ impl LogicalCall {
             } => request_digest(keys.iter().map(|key| instance(key, *incarnation, mark))),
             Request::Update {
                 key, incarnation, mark, ..
-            } => request_digest([content::parts_of_update(&self.fields.update(key, *incarnation, mark))]),
+            } => request_digest([content::update_digest_fields(&self.fields.update(
+                key,
+                *incarnation,
+                mark,
+            ))]),
             _ => 0,
         }
     }
@@ -89,7 +93,7 @@ impl LogicalCall {
 
 /// One client.
 pub(super) struct Session {
-    pub(super) number: u32,
+    pub(super) client_id: u32,
     pub(super) options: Options,
     pub(super) recorder: Recorder,
     pub(super) stop: CancellationToken,
@@ -100,23 +104,23 @@ pub(super) struct Session {
     /// The cluster id, once the client has received it.
     pub(super) cluster_id: String,
     links: Vec<Link>,
-    at: usize,
+    node_index: usize,
     marks: u64,
 }
 
 impl Session {
     pub(super) fn new(
-        number: u32,
+        client_id: u32,
         target: Target,
         options: Options,
         recorder: Recorder,
         stop: CancellationToken,
     ) -> Self {
-        let mut rng = StdRng::seed_from_u64(options.seed ^ (u64::from(number) + 1).wrapping_mul(SEED_STEP));
+        let mut rng = StdRng::seed_from_u64(options.seed ^ (u64::from(client_id) + 1).wrapping_mul(SEED_MULTIPLIER));
         let links = Link::all(&target);
-        let at = rng.random_range(0..links.len());
+        let node_index = rng.random_range(0..links.len());
         Self {
-            number,
+            client_id,
             options,
             recorder,
             stop,
@@ -125,7 +129,7 @@ impl Session {
             last_revision: 0,
             cluster_id: String::new(),
             links,
-            at,
+            node_index,
             marks: 0,
         }
     }
@@ -134,9 +138,9 @@ impl Session {
     /// concurrently. The fork must not create marks, because they would collide with the parent's.
     pub(super) fn fork(&mut self) -> Self {
         let mut rng = StdRng::seed_from_u64(self.rng.next_u64());
-        let at = rng.random_range(0..self.links.len());
+        let node_index = rng.random_range(0..self.links.len());
         Self {
-            number: self.number,
+            client_id: self.client_id,
             options: self.options.clone(),
             recorder: self.recorder.clone(),
             stop: self.stop.clone(),
@@ -145,7 +149,7 @@ impl Session {
             last_revision: self.last_revision,
             cluster_id: self.cluster_id.clone(),
             links: Link::all(&self.target),
-            at,
+            node_index,
             marks: 0,
         }
     }
@@ -171,7 +175,7 @@ impl Session {
 
     /// Returns the name of the current node and the channel to it.
     pub(super) fn node(&self) -> (String, Channel) {
-        let link = &self.links[self.at];
+        let link = &self.links[self.node_index];
         (link.name.clone(), link.channel.clone())
     }
 
@@ -179,18 +183,18 @@ impl Session {
     pub(super) fn switch_node(&mut self) {
         let nodes = self.links.len();
         if nodes > 1 {
-            self.at = (self.at + self.rng.random_range(1..nodes)) % nodes;
+            self.node_index = (self.node_index + self.rng.random_range(1..nodes)) % nodes;
         }
     }
 
     /// Switches to the node with the given index.
     pub(super) fn use_node(&mut self, node: usize) {
-        self.at = node;
+        self.node_index = node;
     }
 
     /// Opens a new connection to the current node, because some servers and proxies enforce per-connection limits.
     pub(super) fn reconnect(&mut self) {
-        self.links[self.at].reconnect();
+        self.links[self.node_index].reconnect();
     }
 
     /// Chooses the deadline of a call.
@@ -215,18 +219,18 @@ impl Session {
     /// Returns a new mark, which identifies one call in the log.
     pub(super) fn mark(&mut self) -> Mark {
         self.marks += 1;
-        format!("{}-{}", self.number, self.marks)
+        format!("{}-{}", self.client_id, self.marks)
     }
 
     /// Creates a call without sending it. Two thirds of writes get a request id.
     pub(super) fn call(&mut self, request: Request) -> LogicalCall {
         let id = self.recorder.next_id();
-        let writes = !request.is_read() && !matches!(request, Request::Renew { .. });
-        let has_id = writes && self.rng.random_ratio(2, 3);
+        let is_write = !request.is_read() && !matches!(request, Request::Renew { .. });
+        let has_id = is_write && self.rng.random_ratio(2, 3);
         LogicalCall {
             id,
             attempts: 0,
-            request_id: has_id.then(|| format!("{}-{id}", self.number)),
+            request_id: has_id.then(|| format!("{}-{id}", self.client_id)),
             request,
             fields: InstanceFields::random(&mut self.rng),
             page_size: 0,
@@ -235,10 +239,10 @@ impl Session {
 
     /// Creates a new call with the same request as `call`. Used to renew a lease by resending its Register.
     pub(super) fn same_request(&mut self, call: &LogicalCall) -> LogicalCall {
-        let again = self.call(call.request.clone());
+        let new_call = self.call(call.request.clone());
         LogicalCall {
             fields: call.fields.clone(),
-            ..again
+            ..new_call
         }
     }
 
@@ -278,21 +282,21 @@ impl Session {
 
     /// Makes one attempt. After a failure, the client usually switches to another node.
     pub(super) async fn attempt(&mut self, call: &mut LogicalCall) -> Answer {
-        let limit = self.deadline();
-        let answer = self.send(call, limit).await;
-        self.choose_next(&answer);
+        let timeout = self.deadline();
+        let answer = self.send(call, timeout).await;
+        self.choose_next_node(&answer);
         if matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. }) {
             // Back off, to avoid flooding an unavailable cluster.
-            let pause = self.rng.random_range(RETRY_PAUSE);
+            let pause = self.rng.random_range(RETRY_BACKOFF);
             self.sleep(pause).await;
         }
         answer
     }
 
-    async fn send(&mut self, call: &mut LogicalCall, limit: Duration) -> Answer {
+    async fn send(&mut self, call: &mut LogicalCall, timeout: Duration) -> Answer {
         let (node, channel) = self.node();
-        let open = self.begin(call, Some(node)).within(limit);
-        let AttemptResult { answer, cluster_id } = send(channel, call, limit).await;
+        let open = self.begin(call, Some(node)).with_timeout(timeout);
+        let AttemptResult { answer, cluster_id } = send(channel, call, timeout).await;
         open.end(answer.clone());
         if let Some(cluster_id) = cluster_id {
             self.cluster_id = cluster_id;
@@ -303,14 +307,14 @@ impl Session {
         answer
     }
 
-    /// Retries a call on different nodes until its outcome is known. Reads and writes without a request id are limited
+    /// Retries a call on different nodes until its outcome is known. Calls without a request id are limited
     /// to `max_attempts`; pass 1 if the call isn't idempotent.
-    pub(super) async fn call_until_settled(&mut self, call: &mut LogicalCall, tries: u32) -> Answer {
+    pub(super) async fn call_with_retries(&mut self, call: &mut LogicalCall, max_attempts: u32) -> Answer {
         if call.request_id.is_some() {
             return self.retry(call).await;
         }
         let mut answer = self.attempt(call).await;
-        for _ in 1..tries {
+        for _ in 1..max_attempts {
             if matches!(answer, Answer::Done { .. } | Answer::Rejected { .. }) || !self.is_running() {
                 break;
             }
@@ -323,24 +327,24 @@ impl Session {
     /// Retries a write that has a request id. Tries the nodes round-robin, backing off after each full round.
     async fn retry(&mut self, call: &mut LogicalCall) -> Answer {
         let until = Instant::now() + RETRY_DURATION;
-        let (mut failed, mut pause) = (0, *ROUND_PAUSE.start());
+        let (mut failed, mut pause) = (0, *ROUND_BACKOFF.start());
         loop {
-            let limit = self.deadline().min(ATTEMPT_MAX);
-            let answer = self.send(call, limit).await;
-            let may_go_on = match &answer {
+            let timeout = self.deadline().min(ATTEMPT_TIMEOUT);
+            let answer = self.send(call, timeout).await;
+            let is_retryable = match &answer {
                 Answer::Done { .. } | Answer::Rejected { .. } => false,
                 Answer::Failed { reason } => RETRYABLE.contains(&reason.as_str()),
                 Answer::Unknown { .. } => true,
             };
-            if !may_go_on || !self.is_running() || Instant::now() >= until {
-                self.choose_next(&answer);
+            if !is_retryable || !self.is_running() || Instant::now() >= until {
+                self.choose_next_node(&answer);
                 return answer;
             }
             failed += 1;
-            self.at = (self.at + 1) % self.links.len();
+            self.node_index = (self.node_index + 1) % self.links.len();
             if failed % self.links.len() == 0 {
                 self.sleep(pause).await;
-                pause = (pause * 2).min(*ROUND_PAUSE.end());
+                pause = (pause * 2).min(*ROUND_BACKOFF.end());
             }
         }
     }
@@ -359,14 +363,14 @@ impl Session {
             call: Some(Call {
                 id: call.id,
                 attempt,
-                client: self.number,
+                client: self.client_id,
                 sent,
                 ended: sent,
                 // The client library chooses its own request ids.
                 request_id: call.request_id.clone().filter(|_| node.is_some()),
                 deadline_ns: 0,
                 node,
-                request_digest: call.asked(),
+                request_digest: call.digest(),
                 request: call.request.clone(),
                 answer: Answer::Unknown {
                     reason: GIVEN_UP.to_owned(),
@@ -376,7 +380,7 @@ impl Session {
     }
 
     /// Chooses the node for the next call.
-    fn choose_next(&mut self, answer: &Answer) {
+    fn choose_next_node(&mut self, answer: &Answer) {
         let has_failed = matches!(answer, Answer::Failed { .. } | Answer::Unknown { .. });
         if has_failed && self.rng.random_bool(0.8) {
             self.switch_node();
@@ -401,9 +405,9 @@ pub(super) struct OpenCall {
 
 impl OpenCall {
     /// Records the timeout sent with the request.
-    fn within(mut self, limit: Duration) -> Self {
+    fn with_timeout(mut self, timeout: Duration) -> Self {
         if let Some(call) = &mut self.call {
-            call.deadline_ns = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
+            call.deadline_ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         }
         self
     }

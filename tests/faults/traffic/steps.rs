@@ -46,9 +46,9 @@ impl StepAssembler {
         };
         let position = message.position.as_ref().map(|position| position.revision);
         let age_ns = message.header.as_ref().and_then(age_ns);
-        let begins = message.reset.is_some() || self.step.as_ref().is_some_and(|step| step.kind != kind);
+        let starts_new_step = message.reset.is_some() || self.step.as_ref().is_some_and(|step| step.kind != kind);
         let mut step = match self.step.take() {
-            Some(step) if !begins => step,
+            Some(step) if !starts_new_step => step,
             _ => Step {
                 at,
                 kind,
@@ -160,7 +160,7 @@ impl OpenWatch {
     }
 
     /// Sets the node that serves the stream.
-    pub(super) fn serves(&mut self, node: Option<String>) {
+    pub(super) fn set_node(&mut self, node: Option<String>) {
         if let Some(stream) = &mut self.stream {
             stream.node = node;
         }
@@ -222,8 +222,8 @@ mod tests {
         }
     }
 
-    fn step(taken: AssemblyResult) -> Step {
-        match taken {
+    fn step(result: AssemblyResult) -> Step {
+        match result {
             AssemblyResult::Step(step) => step,
             AssemblyResult::Staged => panic!("staged"),
             AssemblyResult::Canceled(reason) => panic!("{reason}"),
@@ -232,32 +232,32 @@ mod tests {
 
     #[test]
     fn messages_are_assembled_into_a_step() {
-        let mut gathered = StepAssembler::default();
+        let mut assembler = StepAssembler::default();
         assert!(matches!(
-            gathered.add(message(Kind::Changes, &[5, 6], true, None), 1),
+            assembler.add(message(Kind::Changes, &[5, 6], true, None), 1),
             AssemblyResult::Staged
         ));
-        let whole = step(gathered.add(message(Kind::Changes, &[7], false, Some(7)), 2));
-        assert_eq!((whole.at, whole.revision, whole.changes.len()), (2, 7, 3));
-        let progress = step(gathered.add(message(Kind::Progress, &[], false, Some(9)), 3));
+        let assembled = step(assembler.add(message(Kind::Changes, &[7], false, Some(7)), 2));
+        assert_eq!((assembled.at, assembled.revision, assembled.changes.len()), (2, 7, 3));
+        let progress = step(assembler.add(message(Kind::Progress, &[], false, Some(9)), 3));
         assert_eq!((progress.kind, progress.revision), (StepKind::Progress, 9));
     }
 
     #[test]
     fn new_step_discards_an_incomplete_one() {
-        let mut gathered = StepAssembler::default();
-        gathered.add(message(Kind::Changes, &[5], true, None), 1);
+        let mut assembler = StepAssembler::default();
+        assembler.add(message(Kind::Changes, &[5], true, None), 1);
         let mut reset = message(Kind::Snapshot, &[6], false, Some(8));
         reset.reset = Some(v1::Reset {
             reason: reset::Reason::Lagged.into(),
         });
-        let snapshot = step(gathered.add(reset, 2));
+        let snapshot = step(assembler.add(reset, 2));
         assert_eq!((snapshot.changes.len(), snapshot.reset.as_deref()), (1, Some("LAGGED")));
     }
 
     #[test]
     fn missing_position_becomes_invalid_revision() {
-        let lost = step(StepAssembler::default().add(message(Kind::Changes, &[5], false, None), 1));
-        assert_eq!(lost.revision, INVALID_REVISION);
+        let assembled = step(StepAssembler::default().add(message(Kind::Changes, &[5], false, None), 1));
+        assert_eq!(assembled.revision, INVALID_REVISION);
     }
 }

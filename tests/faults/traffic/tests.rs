@@ -24,7 +24,7 @@ const RUN_MIN: Duration = Duration::from_secs(6);
 /// The timeout for all expected calls to occur. It is generous, to allow for busy machines.
 const OCCURRENCE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The requests and results that must occur.
-const CALLS: [&str; 27] = [
+const EXPECTED_CALLS: [&str; 27] = [
     "register: done record",
     "register: rejected FENCED",
     "register: retried",
@@ -54,7 +54,7 @@ const CALLS: [&str; 27] = [
     "namespaces: done records",
 ];
 /// The watch events that must occur. Unlike calls, they can't be polled for: a watch is only recorded once it ends.
-const WATCHES: [&str; 11] = [
+const EXPECTED_WATCH_EVENTS: [&str; 11] = [
     "watch from snapshot",
     "watch from after",
     "watch from now",
@@ -111,7 +111,9 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     }));
     tokio::time::sleep(RUN_MIN / 2).await;
     let until = Instant::now() + OCCURRENCE_TIMEOUT;
-    while Instant::now() < until && !recorder.with_history(|history| missing(&occurred(history), &CALLS).is_empty()) {
+    while Instant::now() < until
+        && !recorder.with_history(|history| missing(&event_counts(history), &EXPECTED_CALLS).is_empty())
+    {
         tokio::time::sleep(RUN_MIN / 8).await;
     }
     stop.cancel();
@@ -124,9 +126,9 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
 }
 
 /// Returns the expected events that never occurred.
-fn missing<'a>(occurred: &BTreeMap<String, usize>, wanted: &[&'a str]) -> Vec<&'a str> {
-    let never = wanted.iter().filter(|&&name| !occurred.contains_key(name));
-    never.copied().collect()
+fn missing<'a>(event_counts: &BTreeMap<String, usize>, expected: &[&'a str]) -> Vec<&'a str> {
+    let absent = expected.iter().filter(|&&name| !event_counts.contains_key(name));
+    absent.copied().collect()
 }
 
 /// Kills the nodes and records their committed logs, so that the history can be checked.
@@ -135,17 +137,17 @@ async fn record_logs(cluster: &mut Cluster, recorder: &Recorder) {
     let through = status.applied_index.unsigned_abs();
     cluster.nodes.iter_mut().for_each(Node::kill);
     for node in &cluster.nodes {
-        for record in committed_log::read_committed_log(&node.name, &node.data_dir, 0, through)
+        for entry in committed_log::read_committed_log(&node.name, &node.data_dir, 0, through)
             .unwrap()
             .records
         {
-            recorder.record(Event::Log(record));
+            recorder.record(Event::Log(entry));
         }
     }
 }
 
 /// Counts the events in a history by name.
-fn occurred(history: &History) -> BTreeMap<String, usize> {
+fn event_counts(history: &History) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     let mut count = |name: String| *counts.entry(name).or_insert(0) += 1;
     for call in &history.calls {
@@ -218,10 +220,10 @@ fn details(reply: &Reply) -> String {
         Reply::Gone { existed } => format!("existed {existed}"),
         Reply::Lease { .. } => "lease".into(),
         Reply::Renewed(results) => {
-            let worst = |outcome| results.iter().any(|result| result.outcome == outcome);
+            let has_outcome = |outcome| results.iter().any(|result| result.outcome == outcome);
             match () {
-                () if worst(RenewOutcome::Unconfirmed) => "some unconfirmed".into(),
-                () if worst(RenewOutcome::NotFound) => "some not found".into(),
+                () if has_outcome(RenewOutcome::Unconfirmed) => "some unconfirmed".into(),
+                () if has_outcome(RenewOutcome::NotFound) => "some not found".into(),
                 () => "renewed".into(),
             }
         }
@@ -236,9 +238,9 @@ fn first_word(reason: &str) -> &str {
 
 /// Asserts that calls can be identified without a request id: marks are unique, and each incarnation is deregistered by
 /// only one call. The exception is a Register resent to renew its lease, which keeps its mark.
-fn assert_recognisable(history: &History) {
+fn assert_calls_identifiable(history: &History) {
     let mut marks: BTreeMap<&str, &Request> = BTreeMap::new();
-    let mut ends: BTreeMap<(&str, i64), u64> = BTreeMap::new();
+    let mut deregistrations: BTreeMap<(&str, i64), u64> = BTreeMap::new();
     let mut attempts: BTreeSet<(u64, u32)> = BTreeSet::new();
     for Call {
         id,
@@ -263,7 +265,7 @@ fn assert_recognisable(history: &History) {
                 );
             }
             Request::Deregister { key, incarnation, .. } => {
-                let before = ends.insert((key, *incarnation), *id).unwrap_or(*id);
+                let before = deregistrations.insert((key, *incarnation), *id).unwrap_or(*id);
                 assert_eq!(before, *id, "two calls deregister {key} {incarnation}");
             }
             _ => {}
@@ -281,15 +283,15 @@ async fn traffic_gives_every_checker_work() {
     let mut cluster = Cluster::start(3).await;
     cluster.check_logs = false;
     let history = run(&mut cluster, seed).await;
-    let counts = occurred(&history);
+    let counts = event_counts(&history);
     for (name, count) in &counts {
         println!("{count:7} {name}");
     }
     if let Some(path) = std::env::var_os("HISTORY") {
         history.write(Path::new(&path)).unwrap();
     }
-    assert_recognisable(&history);
-    let missing = missing(&counts, &[&CALLS[..], &WATCHES[..]].concat());
+    assert_calls_identifiable(&history);
+    let missing = missing(&counts, &[&EXPECTED_CALLS[..], &EXPECTED_WATCH_EVENTS[..]].concat());
     assert!(missing.is_empty(), "never occurred: {missing:?}");
     let unknown = history
         .calls

@@ -18,11 +18,11 @@ use super::{
 use crate::history::{Answer, Request, Selector, Start};
 
 /// The base timeout for a silent stream. [`WatchSpec::silence_timeout`] adds a few progress intervals.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before the watch is resumed.
-const PAUSE: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(150);
+const RECONNECT_DELAY: std::ops::Range<Duration> = Duration::from_millis(5)..Duration::from_millis(150);
 /// The maximum number of old resume positions to keep as starting points for new watches.
-const OLD_MAX: usize = 16;
+const OLD_POSITIONS_MAX: usize = 16;
 
 /// The parameters of a logical watch, which may span several streams with the same watcher id.
 pub(super) struct WatchSpec {
@@ -86,63 +86,63 @@ impl WatchSpec {
 
     /// Returns how long to wait for a message before abandoning the stream.
     pub(super) fn silence_timeout(&self) -> Duration {
-        self.interval * 4 + SILENCE_MAX
+        self.interval * 4 + SILENCE_TIMEOUT
     }
 }
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
-    let slow = session.number.is_multiple_of(3);
-    let mut old: Vec<i64> = Vec::new();
-    let mut wanted = first(&mut session, &old).await;
+    let slow = session.client_id.is_multiple_of(3);
+    let mut old_positions: Vec<i64> = Vec::new();
+    let mut spec = new_watch(&mut session, &old_positions).await;
     if slow {
-        wanted.start = Start::Now;
+        spec.start = Start::Now;
     }
     while session.is_running() {
-        let position = one_stream(&mut session, &wanted, slow).await;
+        let position = run_stream(&mut session, &spec, slow).await;
         if let Some(position) = position {
-            wanted.start = Start::After(position);
-            if old.len() < OLD_MAX && session.rng.random_bool(0.3) {
-                old.push(position);
+            spec.start = Start::After(position);
+            if old_positions.len() < OLD_POSITIONS_MAX && session.rng.random_bool(0.3) {
+                old_positions.push(position);
             }
         }
         if session.rng.random_bool(0.15) {
-            wanted = first(&mut session, &old).await;
+            spec = new_watch(&mut session, &old_positions).await;
         }
         session.switch_node();
-        let pause = session.rng.random_range(PAUSE);
+        let pause = session.rng.random_range(RECONNECT_DELAY);
         session.sleep(pause).await;
     }
 }
 
 /// Chooses a new watch. It starts with a snapshot, with the next change, after a list, or at an old position.
-async fn first(session: &mut Session, old: &[i64]) -> WatchSpec {
-    let mut wanted = WatchSpec::random(session);
+async fn new_watch(session: &mut Session, old_positions: &[i64]) -> WatchSpec {
+    let mut spec = WatchSpec::random(session);
     match session.rng.random_range(0..10) {
         0..3 => {
             let stale = session.rng.random_bool(0.3);
             let mut list = session.call(Request::List {
-                selector: wanted.selector.clone(),
+                selector: spec.selector.clone(),
                 stale,
                 max_age_ns: None,
                 min_revision: 0,
             });
             if let Answer::Done { revision, .. } = session.attempt(&mut list).await {
-                wanted.start = Start::After(revision);
+                spec.start = Start::After(revision);
             }
         }
-        3..5 if !old.is_empty() && !session.cluster_id.is_empty() => {
-            wanted.start = Start::After(old[session.rng.random_range(0..old.len())]);
+        3..5 if !old_positions.is_empty() && !session.cluster_id.is_empty() => {
+            spec.start = Start::After(old_positions[session.rng.random_range(0..old_positions.len())]);
         }
         _ => {}
     }
-    wanted
+    spec
 }
 
 /// Runs one stream until it ends or the client randomly disconnects. Returns the resume position.
-async fn one_stream(session: &mut Session, wanted: &WatchSpec, slow: bool) -> Option<i64> {
-    let mut open = wanted.begin(session).slow(slow);
-    let end = follow(session, wanted, slow, &mut open).await;
+async fn run_stream(session: &mut Session, spec: &WatchSpec, slow: bool) -> Option<i64> {
+    let mut open = spec.begin(session).slow(slow);
+    let end = follow(session, spec, slow, &mut open).await;
     let position = open.position();
     match end {
         Some(reason) => open.end(reason),
@@ -153,20 +153,20 @@ async fn one_stream(session: &mut Session, wanted: &WatchSpec, slow: bool) -> Op
 }
 
 /// Reads the stream. Returns why it ended, or `None` if the run ended.
-async fn follow(session: &mut Session, wanted: &WatchSpec, slow: bool, open: &mut OpenWatch) -> Option<String> {
+async fn follow(session: &mut Session, spec: &WatchSpec, slow: bool, open: &mut OpenWatch) -> Option<String> {
     let stop = session.stop.clone();
     let opened = tokio::select! {
-        opened = open_stream(session, wanted) => opened,
+        opened = open_stream(session, spec) => opened,
         () = stop.cancelled() => return None,
     };
     let mut messages = match opened {
         Ok(messages) => messages,
         Err(status) => return Some(reason(&status)),
     };
-    let mut gathered = StepAssembler::default();
+    let mut assembler = StepAssembler::default();
     loop {
         let message = tokio::select! {
-            message = tokio::time::timeout(wanted.silence_timeout(), messages.message()) => message,
+            message = tokio::time::timeout(spec.silence_timeout(), messages.message()) => message,
             () = stop.cancelled() => return None,
         };
         let message = match message {
@@ -178,7 +178,7 @@ async fn follow(session: &mut Session, wanted: &WatchSpec, slow: bool, open: &mu
         if let Some(header) = &message.header {
             session.cluster_id.clone_from(&header.cluster_id);
         }
-        match gathered.add(message, session.recorder.now()) {
+        match assembler.add(message, session.recorder.now()) {
             AssemblyResult::Staged => {}
             AssemblyResult::Step(step) => open.step(step),
             AssemblyResult::Canceled(reason) => return Some(reason),
@@ -193,12 +193,12 @@ async fn follow(session: &mut Session, wanted: &WatchSpec, slow: bool, open: &mu
     }
 }
 
-async fn open_stream(session: &mut Session, wanted: &WatchSpec) -> Result<Streaming<v1::WatchResponse>, Status> {
+async fn open_stream(session: &mut Session, spec: &WatchSpec) -> Result<Streaming<v1::WatchResponse>, Status> {
     let (_, channel) = session.node();
     let mut registry = RegistryClient::new(channel);
-    let opening = registry.watch(wanted.to_wire(&session.cluster_id));
-    match tokio::time::timeout(SILENCE_MAX + Duration::from_secs(1), opening).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+    let opening = registry.watch(spec.to_wire(&session.cluster_id));
+    match tokio::time::timeout(SILENCE_TIMEOUT + Duration::from_secs(1), opening).await {
+        Ok(response) => response.map(tonic::Response::into_inner),
         Err(_elapsed) => Err(Status::deadline_exceeded("timed out opening the watch")),
     }
 }

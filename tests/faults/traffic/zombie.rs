@@ -7,7 +7,7 @@ use super::{content, session::Session};
 use crate::history::{Answer, Hold, Key, Request};
 
 /// The maximum number of attempts for an idempotent call.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 
 /// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
@@ -16,7 +16,7 @@ pub(super) async fn run(mut session: Session) {
             content::contended_key(&mut session.rng, &session.options)
         } else {
             let service = content::random_service(&mut session.rng, &session.options);
-            content::key(&service, &format!("z{}", session.number))
+            content::key(&service, &format!("z{}", session.client_id))
         };
         send_late_writes(&mut session, key).await;
         session.think().await;
@@ -34,8 +34,8 @@ async fn send_late_writes(session: &mut Session, key: Key) {
         session.switch_node();
         match session.rng.random_range(0..2) {
             0 => {
-                let mut late = session.update(&key, first, None);
-                session.call_until_settled(&mut late, 1).await;
+                let mut stale_update = session.update(&key, first, None);
+                session.call_with_retries(&mut stale_update, 1).await;
             }
             _ => register(session, &key, first).await,
         }
@@ -61,7 +61,7 @@ async fn send_late_writes(session: &mut Session, key: Key) {
 async fn register(session: &mut Session, key: &str, incarnation: i64) {
     let ttl_ms = session.ttl_ms();
     let mut register = session.register(key, incarnation, Hold::Own { ttl_ms }, None);
-    session.call_until_settled(&mut register, TRIES).await;
+    session.call_with_retries(&mut register, ATTEMPTS_MAX).await;
 }
 
 async fn deregister(session: &mut Session, key: &str, incarnation: i64) {
@@ -70,7 +70,7 @@ async fn deregister(session: &mut Session, key: &str, incarnation: i64) {
         incarnation,
         expected: None,
     });
-    let answer = session.call_until_settled(&mut deregister, 1).await;
+    let answer = session.call_with_retries(&mut deregister, 1).await;
     if matches!(answer, Answer::Unknown { .. }) && session.rng.random_bool(0.5) {
         // Retry, as a shutdown hook might.
         session.attempt(&mut deregister).await;

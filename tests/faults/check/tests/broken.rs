@@ -14,46 +14,46 @@ const TURNS: usize = 600;
 
 /// A way to corrupt a history. `apply` returns false if it found nothing to mutate. If it returns true, one of the
 /// checkers in `caught_by` must reject the history.
-struct Break {
+struct Mutation {
     name: &'static str,
     caught_by: &'static [&'static str],
     apply: fn(&mut History, &mut StdRng) -> bool,
     /// True if the mutation may be invisible to all clients, and thus undetectable.
-    may_hide: bool,
+    may_go_undetected: bool,
 }
 
-const BREAKS: &[Break] = &[
-    Break {
+const MUTATIONS: &[Mutation] = &[
+    Mutation {
         name: "a change is dropped",
         caught_by: &["W4", "W6", "W7"],
         apply: drop_change,
-        may_hide: false,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a change is delivered twice",
         caught_by: &["W2", "W3"],
-        apply: repeat_change,
-        may_hide: false,
+        apply: duplicate_change,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "two steps are swapped",
         caught_by: &["W2", "W7", "W6", "W12"],
         apply: swap_steps,
-        may_hide: false,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a change has the wrong incarnation",
         caught_by: &["W13"],
-        apply: other_life,
-        may_hide: false,
+        apply: change_incarnation,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a list is missing a record",
         caught_by: &["I4a", "I6"],
-        apply: lacking,
-        may_hide: false,
+        apply: drop_list_record,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "an overview counts one instance too many",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
@@ -70,9 +70,9 @@ const BREAKS: &[Break] = &[
                 Row::Held(_) => false,
             })
         },
-        may_hide: false,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a lease has more time left than its TTL",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
@@ -86,9 +86,9 @@ const BREAKS: &[Break] = &[
                 _ => false,
             })
         },
-        may_hide: false,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a lease has almost no time left",
         caught_by: &["I4a", "I6"],
         apply: |history, rng| {
@@ -101,85 +101,85 @@ const BREAKS: &[Break] = &[
                 _ => false,
             })
         },
-        may_hide: true,
+        may_go_undetected: true,
     },
-    Break {
+    Mutation {
         name: "an overview is missing its last row",
         caught_by: &["I4a", "I6"],
-        apply: |history, rng| overview(history, rng, |rows| rows.pop().is_some()),
-        may_hide: false,
+        apply: |history, rng| change_overview(history, rng, |rows| rows.pop().is_some()),
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a linearizable list is outdated",
         caught_by: &["I4b", "I5"],
-        apply: old_list,
-        may_hide: false,
+        apply: make_list_stale,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "an acknowledged write is not in the log",
         caught_by: &["D1"],
-        apply: lost,
-        may_hide: false,
+        apply: lose_write,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a write that definitely failed is in the log",
         caught_by: &["I2"],
-        apply: failed_and_done,
-        may_hide: false,
+        apply: report_applied_as_failed,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "the log contains a write that no client sent",
         caught_by: &["I2"],
-        apply: phantom,
-        may_hide: false,
+        apply: add_phantom_write,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "an attempt is applied after its deadline",
         caught_by: &["I7"],
         apply: late_attempt,
-        may_hide: false,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "the response to a write has the wrong revision",
         caught_by: &["I2", "I3", "I4c", "I6", "R1", "W9"],
-        apply: other_revision,
-        may_hide: false,
+        apply: change_revision,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "an acknowledged renewal is not in the log",
         caught_by: &["L3"],
-        apply: not_renewed,
-        may_hide: false,
+        apply: fake_renewal,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "two nodes committed different entries",
         caught_by: &["I1"],
-        apply: disagree,
-        may_hide: false,
+        apply: diverge_logs,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "a log entry is missing on all nodes",
         caught_by: &["I1"],
-        apply: hole,
-        may_hide: false,
+        apply: drop_log_entry,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "the age of a stale read is too low",
         caught_by: &["I6"],
-        apply: young,
-        may_hide: false,
+        apply: understate_age,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "the effect of a write is observed before the write is sent",
         caught_by: &["W9", "I4c", "I3", "I6", "R1"],
-        apply: before_cause,
-        may_hide: false,
+        apply: send_after_effect,
+        may_go_undetected: false,
     },
-    Break {
+    Mutation {
         name: "lease time jumps ahead",
         caught_by: &["L1", "L3", "I2", "I4a", "W10", "D1", "I6"],
-        apply: leap,
-        may_hide: true,
+        apply: jump_lease_time,
+        may_go_undetected: true,
     },
 ];
 
@@ -218,30 +218,34 @@ fn correct_histories_are_accepted() {
 
 #[test]
 fn broken_histories_are_rejected() {
-    for way in BREAKS {
-        let (mut broken, mut hidden) = (0, 0);
+    for mutation in MUTATIONS {
+        let (mut broken, mut undetected) = (0, 0);
         for seed in 0..SEEDS {
             let mut history = generate(seed, TURNS);
             let mut rng = StdRng::seed_from_u64(seed);
-            if !(way.apply)(&mut history, &mut rng) {
+            if !(mutation.apply)(&mut history, &mut rng) {
                 continue;
             }
             broken += 1;
             let report = check(&history, &short_search_options());
-            let told = report.rejected_by();
+            let rejected_by = report.rejected_by();
             // A lease that expires too early in the log may go unnoticed, if no client read or renewed it.
-            if way.may_hide && told.is_empty() {
-                hidden += 1;
+            if mutation.may_go_undetected && rejected_by.is_empty() {
+                undetected += 1;
                 continue;
             }
-            let named = told.iter().any(|name| way.caught_by.contains(name));
-            assert!(named, "{}, seed {seed}: {told:?}\n{report}", way.name);
+            let is_caught = rejected_by.iter().any(|name| mutation.caught_by.contains(name));
+            assert!(is_caught, "{}, seed {seed}: {rejected_by:?}\n{report}", mutation.name);
         }
-        assert!(hidden * 4 <= broken, "{}: {hidden} of {broken} were accepted", way.name);
+        assert!(
+            undetected * 4 <= broken,
+            "{}: {undetected} of {broken} were accepted",
+            mutation.name
+        );
         assert!(
             broken > SEEDS / 4,
             "{}: only {broken} of {SEEDS} histories could be mutated",
-            way.name
+            mutation.name
         );
     }
 }
@@ -249,10 +253,10 @@ fn broken_histories_are_rejected() {
 #[test]
 fn naive_model_stops_at_limit_with_note() {
     let history = generate(1, TURNS);
-    let whole = LogReplay::of(&history, ReplayOptions::default());
+    let unlimited = LogReplay::of(&history, ReplayOptions::default());
     let limited = LogReplay::of(&history, ReplayOptions { naive_steps_max: 1_000 });
-    assert!(whole.notes.is_empty() && limited.notes[0].contains("reached its limit"));
-    assert_eq!(whole.events.len(), limited.events.len());
+    assert!(unlimited.notes.is_empty() && limited.notes[0].contains("reached its limit"));
+    assert_eq!(unlimited.events.len(), limited.events.len());
 }
 
 #[test]
@@ -274,54 +278,56 @@ fn large_history_is_checked_within_a_minute() {
         .flat_map(|it| &it.steps)
         .map(|step| step.changes.len())
         .sum();
-    let began = std::time::Instant::now();
+    let start = std::time::Instant::now();
     let report = check(&history, &options());
     assert!(report.is_clean(), "{report}");
-    let took = began.elapsed();
+    let elapsed = start.elapsed();
     assert!(
-        took.as_secs() < 60,
-        "{} calls and {changes} changes took {took:?}",
+        elapsed.as_secs() < 60,
+        "{} calls and {changes} changes took {elapsed:?}",
         history.calls.len()
     );
 }
 
 /// Returns a random element that meets a condition.
-fn any<'a, T>(things: &'a mut [T], rng: &mut StdRng, holds: impl Fn(&T) -> bool) -> Option<&'a mut T> {
-    let fit: Vec<usize> = (0..things.len()).filter(|at| holds(&things[*at])).collect();
-    let at = *fit.get(rng.random_range(0..fit.len().max(1)))?;
-    things.get_mut(at)
+fn pick_random<'a, T>(items: &'a mut [T], rng: &mut StdRng, predicate: impl Fn(&T) -> bool) -> Option<&'a mut T> {
+    let candidates: Vec<usize> = (0..items.len()).filter(|at| predicate(&items[*at])).collect();
+    let at = *candidates.get(rng.random_range(0..candidates.len().max(1)))?;
+    items.get_mut(at)
 }
 
 fn drop_change(history: &mut History, rng: &mut StdRng) -> bool {
     let changes = |kind: StepKind, count: usize| kind == StepKind::Changes && count > 0;
-    let Some(stream) = any(&mut history.watches, rng, |it| {
+    let Some(stream) = pick_random(&mut history.watches, rng, |it| {
         it.steps.iter().any(|step| changes(step.kind, step.changes.len()))
     }) else {
         return false;
     };
-    let step = any(&mut stream.steps, rng, |step| changes(step.kind, step.changes.len())).unwrap();
+    let step = pick_random(&mut stream.steps, rng, |step| changes(step.kind, step.changes.len())).unwrap();
     let at = rng.random_range(0..step.changes.len());
     step.changes.remove(at);
     true
 }
 
-fn repeat_change(history: &mut History, rng: &mut StdRng) -> bool {
+fn duplicate_change(history: &mut History, rng: &mut StdRng) -> bool {
     for stream in &mut history.watches {
         let steps = &mut stream.steps;
         let pair = (1..steps.len()).find(|at| {
-            let (one, next) = (&steps[at - 1], &steps[*at]);
-            next.revision > one.revision && next.kind == StepKind::Changes && one.changes.iter().any(is_plain)
+            let (previous, next) = (&steps[at - 1], &steps[*at]);
+            next.revision > previous.revision
+                && next.kind == StepKind::Changes
+                && previous.changes.iter().any(is_ordinary_put)
         });
         if let Some(at) = pair {
-            let again: Vec<_> = steps[at - 1]
+            let duplicates: Vec<_> = steps[at - 1]
                 .changes
                 .iter()
-                .filter(|it| is_plain(it))
+                .filter(|it| is_ordinary_put(it))
                 .cloned()
                 .collect();
             steps[at]
                 .changes
-                .insert(0, again[rng.random_range(0..again.len())].clone());
+                .insert(0, duplicates[rng.random_range(0..duplicates.len())].clone());
             return true;
         }
     }
@@ -329,7 +335,7 @@ fn repeat_change(history: &mut History, rng: &mut StdRng) -> bool {
 }
 
 /// Returns true if a change is an ordinary put, rather than part of the diff sent after a snapshot install.
-fn is_plain(change: &crate::history::Change) -> bool {
+fn is_ordinary_put(change: &crate::history::Change) -> bool {
     change
         .put
         .as_ref()
@@ -340,8 +346,8 @@ fn swap_steps(history: &mut History, _rng: &mut StdRng) -> bool {
     for stream in &mut history.watches {
         let steps = &mut stream.steps;
         let at = (1..steps.len()).find(|at| {
-            let (one, next) = (&steps[at - 1], &steps[*at]);
-            one.kind == StepKind::Changes && next.kind == StepKind::Changes && one.revision < next.revision
+            let (previous, next) = (&steps[at - 1], &steps[*at]);
+            previous.kind == StepKind::Changes && next.kind == StepKind::Changes && previous.revision < next.revision
         });
         if let Some(at) = at {
             let (earlier, later) = (steps[at - 1].at, steps[at].at);
@@ -353,14 +359,14 @@ fn swap_steps(history: &mut History, _rng: &mut StdRng) -> bool {
     false
 }
 
-fn other_life(history: &mut History, rng: &mut StdRng) -> bool {
+fn change_incarnation(history: &mut History, rng: &mut StdRng) -> bool {
     let puts =
         |step: &crate::history::Step| step.kind == StepKind::Changes && step.changes.iter().any(|it| it.put.is_some());
-    let Some(stream) = any(&mut history.watches, rng, |it| it.steps.iter().any(puts)) else {
+    let Some(stream) = pick_random(&mut history.watches, rng, |it| it.steps.iter().any(puts)) else {
         return false;
     };
-    let step = any(&mut stream.steps, rng, puts).unwrap();
-    let change = any(&mut step.changes, rng, |it| it.put.is_some()).unwrap();
+    let step = pick_random(&mut stream.steps, rng, puts).unwrap();
+    let change = pick_random(&mut step.changes, rng, |it| it.put.is_some()).unwrap();
     change.put.as_mut().unwrap().incarnation += 1;
     true
 }
@@ -380,9 +386,9 @@ fn is_list(call: &Call) -> bool {
     matches!(call.request, Request::List { .. }) && matches!(call.answer, Answer::Done { .. })
 }
 
-fn lacking(history: &mut History, rng: &mut StdRng) -> bool {
+fn drop_list_record(history: &mut History, rng: &mut StdRng) -> bool {
     let full = |call: &Call| is_list(call) && records(&mut call.clone()).is_some_and(|(_, it)| !it.is_empty());
-    let Some(call) = any(&mut history.calls, rng, full) else {
+    let Some(call) = pick_random(&mut history.calls, rng, full) else {
         return false;
     };
     records(call).unwrap().1.remove(0);
@@ -390,7 +396,7 @@ fn lacking(history: &mut History, rng: &mut StdRng) -> bool {
 }
 
 /// Applies `change` to the rows of a random overview. Returns false if there is no suitable overview.
-fn overview(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
+fn change_overview(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Row>) -> bool) -> bool {
     let rows = |call: &mut Call| match &mut call.answer {
         Answer::Done {
             reply: Reply::Read { rows, .. },
@@ -398,15 +404,15 @@ fn overview(history: &mut History, rng: &mut StdRng, change: impl Fn(&mut Vec<Ro
         } => change(rows),
         _ => false,
     };
-    any(&mut history.calls, rng, |call| rows(&mut call.clone())).is_some_and(rows)
+    pick_random(&mut history.calls, rng, |call| rows(&mut call.clone())).is_some_and(rows)
 }
 
 fn change_row(history: &mut History, rng: &mut StdRng, change: fn(&mut Row) -> bool) -> bool {
-    overview(history, rng, |rows| rows.iter_mut().any(change))
+    change_overview(history, rng, |rows| rows.iter_mut().any(change))
 }
 
 /// Replaces the last linearizable list with a much earlier one.
-fn old_list(history: &mut History, _rng: &mut StdRng) -> bool {
+fn make_list_stale(history: &mut History, _rng: &mut StdRng) -> bool {
     let all = |call: &Call| {
         matches!(&call.request, Request::List { selector, stale: false, .. } if selector.services.is_empty())
             && matches!(call.answer, Answer::Done { .. })
@@ -416,9 +422,9 @@ fn old_list(history: &mut History, _rng: &mut StdRng) -> bool {
     let (Some(first), Some(last)) = (first, last) else {
         return false;
     };
-    let (one, other) = (history.calls[first].clone(), &mut history.calls[last]);
-    let changed = one.answer != other.answer && one.ended + 500_000_000 < other.sent;
-    (other.request, other.answer) = (one.request, one.answer);
+    let (previous, other) = (history.calls[first].clone(), &mut history.calls[last]);
+    let changed = previous.answer != other.answer && previous.ended + 500_000_000 < other.sent;
+    (other.request, other.answer) = (previous.request, previous.answer);
     changed
 }
 
@@ -445,8 +451,8 @@ fn replace_mark(history: &mut History, lost: &str) {
     }
 }
 
-fn lost(history: &mut History, rng: &mut StdRng) -> bool {
-    let Some(call) = any(&mut history.calls, rng, is_done_write) else {
+fn lose_write(history: &mut History, rng: &mut StdRng) -> bool {
+    let Some(call) = pick_random(&mut history.calls, rng, is_done_write) else {
         return false;
     };
     let Request::Register { mark, .. } = call.request.clone() else {
@@ -456,8 +462,8 @@ fn lost(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-fn failed_and_done(history: &mut History, rng: &mut StdRng) -> bool {
-    let Some(call) = any(&mut history.calls, rng, is_done_write) else {
+fn report_applied_as_failed(history: &mut History, rng: &mut StdRng) -> bool {
+    let Some(call) = pick_random(&mut history.calls, rng, is_done_write) else {
         return false;
     };
     call.answer = Answer::Failed {
@@ -466,9 +472,9 @@ fn failed_and_done(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-fn phantom(history: &mut History, rng: &mut StdRng) -> bool {
+fn add_phantom_write(history: &mut History, rng: &mut StdRng) -> bool {
     let single = |call: &Call| is_done_write(call) && call.attempt == 0;
-    let Some(id) = any(&mut history.calls, rng, single).map(|call| call.id) else {
+    let Some(id) = pick_random(&mut history.calls, rng, single).map(|call| call.id) else {
         return false;
     };
     history.calls.retain(|call| call.id != id);
@@ -505,8 +511,8 @@ fn late_attempt(history: &mut History, _rng: &mut StdRng) -> bool {
     true
 }
 
-fn other_revision(history: &mut History, rng: &mut StdRng) -> bool {
-    let Some(call) = any(&mut history.calls, rng, is_done_write) else {
+fn change_revision(history: &mut History, rng: &mut StdRng) -> bool {
+    let Some(call) = pick_random(&mut history.calls, rng, is_done_write) else {
         return false;
     };
     if let Answer::Done { revision, .. } = &mut call.answer {
@@ -515,7 +521,7 @@ fn other_revision(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-fn not_renewed(history: &mut History, rng: &mut StdRng) -> bool {
+fn fake_renewal(history: &mut History, rng: &mut StdRng) -> bool {
     let refused = |call: &Call| match &call.answer {
         Answer::Done {
             reply: Reply::Renewed(results),
@@ -523,7 +529,7 @@ fn not_renewed(history: &mut History, rng: &mut StdRng) -> bool {
         } => results.iter().any(|result| result.outcome == RenewOutcome::NotFound),
         _ => false,
     };
-    let Some(call) = any(&mut history.calls, rng, refused) else {
+    let Some(call) = pick_random(&mut history.calls, rng, refused) else {
         return false;
     };
     if let Answer::Done {
@@ -538,21 +544,21 @@ fn not_renewed(history: &mut History, rng: &mut StdRng) -> bool {
     true
 }
 
-fn disagree(history: &mut History, rng: &mut StdRng) -> bool {
-    let Some(record) = any(&mut history.logs, rng, |it| it.node == "n2") else {
+fn diverge_logs(history: &mut History, rng: &mut StdRng) -> bool {
+    let Some(record) = pick_random(&mut history.logs, rng, |it| it.node == "n2") else {
         return false;
     };
     record.term += 1;
     true
 }
 
-fn hole(history: &mut History, rng: &mut StdRng) -> bool {
+fn drop_log_entry(history: &mut History, rng: &mut StdRng) -> bool {
     let at = rng.random_range(2..history.logs.last().unwrap().index);
     history.logs.retain(|record: &NodeLog| record.index != at);
     true
 }
 
-fn young(history: &mut History, _rng: &mut StdRng) -> bool {
+fn understate_age(history: &mut History, _rng: &mut StdRng) -> bool {
     let last = history.calls.iter().map(|call| call.ended).max().unwrap();
     let stale = |call: &&mut Call| {
         let stale = matches!(call.request, Request::List { stale: true, .. });
@@ -566,7 +572,7 @@ fn young(history: &mut History, _rng: &mut StdRng) -> bool {
 }
 
 /// Moves an acknowledged write to the very end of the run, after its effect was observed.
-fn before_cause(history: &mut History, _rng: &mut StdRng) -> bool {
+fn send_after_effect(history: &mut History, _rng: &mut StdRng) -> bool {
     let last = history.calls.iter().map(|call| call.ended).max().unwrap();
     let moved = |call: &&mut Call| is_done_write(call) && call.attempt == 0 && call.ended < last / 2;
     let Some(call) = history.calls.iter_mut().find(moved) else {
@@ -577,10 +583,10 @@ fn before_cause(history: &mut History, _rng: &mut StdRng) -> bool {
 }
 
 /// Advances lease time by 1.5 s in the second half of the log. Returns true if this changed when leases expire.
-fn leap(history: &mut History, _rng: &mut StdRng) -> bool {
+fn jump_lease_time(history: &mut History, _rng: &mut StdRng) -> bool {
     let ends = |history: &History| -> Vec<(u64, i64)> {
         let events = LogReplay::of(history, ReplayOptions::default()).events;
-        let ends = events.iter().filter_map(|event| match event.what {
+        let ends = events.iter().filter_map(|event| match event.kind {
             EventKind::Expired(lease) => Some((event.index, lease)),
             _ => None,
         });

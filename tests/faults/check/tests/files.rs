@@ -10,12 +10,12 @@ use crate::{
     history::History,
 };
 
-fn folder() -> PathBuf {
+fn directory() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/faults/histories")
 }
 
 fn rejected_by(name: &str, kind: &str) -> (Vec<&'static str>, String) {
-    let history = History::read(&folder().join(format!("{name}.{kind}.jsonl"))).unwrap();
+    let history = History::read(&directory().join(format!("{name}.{kind}.jsonl"))).unwrap();
     let mut options = CheckOptions::default();
     if name == "coverage" {
         options.coverage = RequiredCoverage {
@@ -46,7 +46,7 @@ fn only_its_checker_rejects_a_bad_history() {
 
 #[test]
 fn every_checker_checks_its_two_histories() {
-    let there: BTreeSet<String> = std::fs::read_dir(folder())
+    let actual: BTreeSet<String> = std::fs::read_dir(directory())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
@@ -54,13 +54,13 @@ fn every_checker_checks_its_two_histories() {
     let expected = CHECKERS
         .iter()
         .flat_map(|name| kinds.map(|kind| format!("{name}.{kind}.jsonl")));
-    assert_eq!(there, expected.collect());
+    assert_eq!(actual, expected.collect());
     for name in CHECKERS {
         for kind in kinds {
-            let history = History::read(&folder().join(format!("{name}.{kind}.jsonl"))).unwrap();
+            let history = History::read(&directory().join(format!("{name}.{kind}.jsonl"))).unwrap();
             let report = check(&history, &CheckOptions::default());
-            let looked = report.checked.iter().find(|(checker, _)| *checker == name);
-            assert!(looked.is_some_and(|(_, count)| *count > 0), "{name}.{kind}: {report}");
+            let checked = report.checked.iter().find(|(checker, _)| *checker == name);
+            assert!(checked.is_some_and(|(_, count)| *count > 0), "{name}.{kind}: {report}");
         }
     }
 }

@@ -30,19 +30,19 @@ const KEYS: [&str; 6] = [
 const WATCHES_MAX: usize = 8;
 const MS: u64 = 1_000_000;
 /// The interval between tick entries while the log is otherwise idle.
-const STAMP_EVERY: u64 = 200 * MS;
+const TICK_INTERVAL: u64 = 200 * MS;
 
 /// A change that the model reported.
 struct ModelChange {
     revision: i64,
     key: String,
     put: Option<Record>,
-    had: bool,
+    existed: bool,
     reason: Option<&'static str>,
 }
 
 /// An in-flight call.
-struct Pending {
+struct PendingCall {
     call: Call,
     /// The response, once the call has taken effect.
     answer: Option<Answer>,
@@ -50,7 +50,7 @@ struct Pending {
     given_up: bool,
 }
 
-struct Watching {
+struct ActiveWatch {
     stream: WatchStream,
     position: i64,
     view: BTreeMap<String, i64>,
@@ -62,16 +62,16 @@ struct Generator {
     model: NaiveModel,
     index: u64,
     term: u64,
-    stamped: RunNanos,
+    last_entry_at: RunNanos,
     revision: i64,
     /// The time, the revision, the records and the leases after each log entry.
     versions: Vec<(RunNanos, i64, Vec<Record>, Vec<LeaseInfo>)>,
-    told: Vec<ModelChange>,
-    pending: Vec<Pending>,
-    watching: VecDeque<Watching>,
+    changes: Vec<ModelChange>,
+    pending: Vec<PendingCall>,
+    watches: VecDeque<ActiveWatch>,
     history: History,
     next: u64,
-    lives: BTreeMap<&'static str, i64>,
+    incarnations: BTreeMap<&'static str, i64>,
     leases: Vec<i64>,
 }
 
@@ -83,29 +83,29 @@ pub(super) fn generate(seed: u64, turns: usize) -> History {
         nodes: 3,
         replay: format!("generate({seed}, {turns})"),
     };
-    let mut made = Generator {
+    let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed),
         now: 1,
         model: NaiveModel::new(Settings::default()),
         index: 0,
         term: 1,
-        stamped: 0,
+        last_entry_at: 0,
         revision: 0,
         versions: vec![(0, 0, Vec::new(), Vec::new())],
-        told: Vec::new(),
+        changes: Vec::new(),
         pending: Vec::new(),
-        watching: VecDeque::new(),
+        watches: VecDeque::new(),
         history: History::new(run),
         next: 1,
-        lives: BTreeMap::new(),
+        incarnations: BTreeMap::new(),
         leases: Vec::new(),
     };
-    made.log(&Payload::Membership);
+    generator.log(&Payload::Membership);
     for _ in 0..turns {
-        made.turn();
+        generator.turn();
     }
-    made.finish();
-    made.history
+    generator.finish();
+    generator.history
 }
 
 impl Generator {
@@ -132,7 +132,7 @@ impl Generator {
                 self.log(&Payload::Blank);
             }
         }
-        if self.now >= self.stamped + STAMP_EVERY {
+        if self.now >= self.last_entry_at + TICK_INTERVAL {
             self.apply(Vec::new(), None);
         }
     }
@@ -149,8 +149,8 @@ impl Generator {
             self.pending
                 .retain(|pending| !pending.given_up || self.rng.random_bool(0.5));
         }
-        while let Some(watching) = self.watching.pop_front() {
-            self.history.watches.push(watching.stream);
+        while let Some(watch) = self.watches.pop_front() {
+            self.history.watches.push(watch.stream);
         }
     }
 
@@ -168,7 +168,7 @@ impl Generator {
     }
 
     fn apply(&mut self, renewals: Vec<i64>, write: Option<&Call>) -> Applied {
-        self.stamped = self.now;
+        self.last_entry_at = self.now;
         let entry = Entry {
             stamp_ns: self.now,
             renewals,
@@ -180,11 +180,11 @@ impl Generator {
         self.log(&Payload::Entry(entry));
         for change in &applied.changes {
             let record = |it: &std::sync::Arc<_>| ExpectedRecord::of(it).record.clone();
-            self.told.push(ModelChange {
+            self.changes.push(ModelChange {
                 revision: change.revision.as_i64(),
                 key: change.key().to_string(),
                 put: change.after.as_ref().map(record),
-                had: change.before.is_some(),
+                existed: change.before.is_some(),
                 reason: change.reason.map(reason_name),
             });
         }
@@ -224,7 +224,7 @@ impl Generator {
             request_digest: 0,
             answer: Answer::Unknown { reason: "LOST".into() },
         };
-        self.pending.push(Pending {
+        self.pending.push(PendingCall {
             call,
             answer: None,
             given_up: false,
@@ -237,10 +237,10 @@ impl Generator {
         match self.rng.random_range(0..20) {
             0..6 => {
                 let new = self.rng.random_bool(0.5);
-                let life = self.lives.entry(key).or_insert(1);
-                *life += i64::from(new);
+                let latest = self.incarnations.entry(key).or_insert(1);
+                *latest += i64::from(new);
                 // Sometimes, an old process still uses the previous incarnation.
-                let incarnation = (*life - i64::from(mark.ends_with('3'))).max(1);
+                let incarnation = (*latest - i64::from(mark.ends_with('3'))).max(1);
                 let hold = match self.leases.choose(&mut self.rng) {
                     Some(lease) if mark.ends_with('7') => Hold::Lease(*lease),
                     _ if mark.ends_with('9') => Hold::Permanent,
@@ -262,9 +262,9 @@ impl Generator {
             7 if !self.leases.is_empty() => {
                 let hold = Hold::Lease(*self.leases.choose(&mut self.rng).unwrap());
                 let keys = KEYS[..3].iter().map(|&key| key.to_owned()).collect();
-                let incarnation = self.lives.values().max().copied().unwrap_or(1);
+                let incarnation = self.incarnations.values().max().copied().unwrap_or(1);
                 for key in &KEYS[..3] {
-                    self.lives.insert(key, incarnation);
+                    self.incarnations.insert(key, incarnation);
                 }
                 Request::BatchRegister {
                     keys,
@@ -284,11 +284,11 @@ impl Generator {
             },
             // Each incarnation is deregistered by one call.
             11 => {
-                let life = self.lives.entry(key).or_insert(1);
-                *life += 1;
+                let latest = self.incarnations.entry(key).or_insert(1);
+                *latest += 1;
                 Request::Deregister {
                     key: key.into(),
-                    incarnation: *life,
+                    incarnation: *latest,
                     expected: None,
                 }
             }
@@ -365,21 +365,21 @@ impl Generator {
             request if request.is_read() => self.read(request, request.is_stale_read()),
             Request::Renew { leases, .. } => {
                 let applied = self.apply(leases.clone(), None);
-                renewed(leases, &applied)
+                renewal_answer(leases, &applied)
             }
-            _ => written(&self.apply(Vec::new(), Some(&call))),
+            _ => write_answer(&self.apply(Vec::new(), Some(&call))),
         };
         self.pending[at].answer = Some(answer);
         // Nobody is waiting for the response to an abandoned call, so drop it.
-        let over = self.pending[at].given_up;
-        if over {
+        let is_abandoned = self.pending[at].given_up;
+        if is_abandoned {
             self.pending.remove(at);
         }
     }
 
     fn read(&mut self, request: &Request, stale: bool) -> Answer {
-        let back = if stale { self.rng.random_range(0..4) } else { 0 };
-        let at = self.versions.len() - 1 - back.min(self.versions.len() - 1);
+        let lag = if stale { self.rng.random_range(0..4) } else { 0 };
+        let at = self.versions.len() - 1 - lag.min(self.versions.len() - 1);
         let until = self.versions.get(at + 1).map_or(self.now, |(until, ..)| *until);
         let (_, revision, records, leases) = &self.versions[at];
         let (revision, records) = (*revision, records.clone());
@@ -457,17 +457,17 @@ impl Generator {
             self.pending[at].given_up = true;
         }
         self.history.calls.push(call.clone());
-        let repeatable =
+        let is_retryable =
             call.request_id.is_some() || !matches!(call.request, Request::Update { .. } | Request::Renew { .. });
-        if repeatable && self.rng.random_bool(0.5) {
+        if is_retryable && self.rng.random_bool(0.5) {
             self.begin(call.id, call.attempt + 1, call.client, call.request, call.request_id);
         }
     }
 
     fn watch(&mut self) {
         let selector = self.selector();
-        if self.watching.len() == WATCHES_MAX {
-            let oldest = self.watching.pop_front().unwrap();
+        if self.watches.len() == WATCHES_MAX {
+            let oldest = self.watches.pop_front().unwrap();
             self.history.watches.push(oldest.stream);
         }
         let (watcher, id) = (self.id(), self.id());
@@ -491,13 +491,13 @@ impl Generator {
             steps: Vec::new(),
             ended: None,
         };
-        let mut watching = Watching {
+        let mut watch = ActiveWatch {
             stream,
             position,
             view: BTreeMap::new(),
         };
         if start == Start::Snapshot {
-            self.snapshot(&mut watching, None);
+            self.snapshot(&mut watch, None);
         } else {
             // The watcher already has this view.
             let at = self
@@ -505,22 +505,24 @@ impl Generator {
                 .iter()
                 .rposition(|(_, revision, ..)| *revision <= position)
                 .unwrap();
-            let had = self.versions[at].2.iter().filter(|it| selects(selector, &it.key));
-            watching.view = had.map(|record| (record.key.clone(), record.mod_revision)).collect();
+            let selected = self.versions[at].2.iter().filter(|it| selects(selector, &it.key));
+            watch.view = selected
+                .map(|record| (record.key.clone(), record.mod_revision))
+                .collect();
         }
-        self.watching.push_back(watching);
+        self.watches.push_back(watch);
     }
 
-    fn snapshot(&self, watching: &mut Watching, reset: Option<String>) {
+    fn snapshot(&self, watch: &mut ActiveWatch, reset: Option<String>) {
         let (_, revision, records, _) = self.versions.last().unwrap();
-        let selected = records.iter().filter(|it| selects(&watching.stream.selector, &it.key));
+        let selected = records.iter().filter(|it| selects(&watch.stream.selector, &it.key));
         let changes: Vec<Change> = selected.map(|record| put(record, record.mod_revision)).collect();
-        watching.position = *revision;
-        watching.view = changes
+        watch.position = *revision;
+        watch.view = changes
             .iter()
             .map(|change| (change.key.clone(), change.revision))
             .collect();
-        watching.stream.steps.push(Step {
+        watch.stream.steps.push(Step {
             at: self.now,
             kind: StepKind::Snapshot,
             revision: *revision,
@@ -532,57 +534,57 @@ impl Generator {
 
     /// Delivers a step to the next watcher, or ends its stream and resumes it.
     fn step(&mut self) {
-        let Some(mut watching) = self.watching.pop_front() else {
+        let Some(mut watch) = self.watches.pop_front() else {
             return;
         };
-        let (chance, through): (u32, i64) = (self.rng.random_range(0..20), self.through(watching.position));
-        if chance == 0 {
-            let (watcher, selector) = (watching.stream.watcher, watching.stream.selector.clone());
-            let start = Start::After(watching.position);
-            self.history.watches.push(watching.stream);
+        let (roll, through): (u32, i64) = (self.rng.random_range(0..20), self.through(watch.position));
+        if roll == 0 {
+            let (watcher, selector) = (watch.stream.watcher, watch.stream.selector.clone());
+            let start = Start::After(watch.position);
+            self.history.watches.push(watch.stream);
             let id = self.id();
             return self.open(watcher, id, &selector, start);
         }
-        if chance == 1 {
-            self.snapshot(&mut watching, Some("LAGGED".into()));
+        if roll == 1 {
+            self.snapshot(&mut watch, Some("LAGGED".into()));
         } else {
-            self.deliver(&mut watching, through, chance == 2);
+            self.deliver(&mut watch, through, roll == 2);
         }
-        self.watching.push_back(watching);
+        self.watches.push_back(watch);
     }
 
     /// Picks a random end revision for the next watch step, up to the current revision.
     fn through(&mut self, position: i64) -> i64 {
-        let least = position.min(self.revision);
-        self.rng.random_range(least..=self.revision)
+        let lowest = position.min(self.revision);
+        self.rng.random_range(lowest..=self.revision)
     }
 
-    fn deliver(&self, watching: &mut Watching, through: i64, after_install: bool) {
-        if through < watching.position {
+    fn deliver(&self, watch: &mut ActiveWatch, through: i64, after_install: bool) {
+        if through < watch.position {
             return;
         }
         let mut last: BTreeMap<&str, &ModelChange> = BTreeMap::new();
-        let from = self.told.partition_point(|it| it.revision <= watching.position);
-        let to = self.told.partition_point(|it| it.revision <= through);
-        for told in self.told[from..to]
+        let from = self.changes.partition_point(|it| it.revision <= watch.position);
+        let to = self.changes.partition_point(|it| it.revision <= through);
+        for change in self.changes[from..to]
             .iter()
-            .filter(|it| selects(&watching.stream.selector, &it.key))
+            .filter(|it| selects(&watch.stream.selector, &it.key))
         {
-            last.insert(&told.key, told);
+            last.insert(&change.key, change);
         }
         let mut changes: Vec<Change> = Vec::new();
-        for told in last.values() {
-            let revision = if after_install { through } else { told.revision };
-            match &told.put {
+        for change in last.values() {
+            let revision = if after_install { through } else { change.revision };
+            match &change.put {
                 Some(record) => {
-                    watching.view.insert(told.key.clone(), record.mod_revision);
+                    watch.view.insert(change.key.clone(), record.mod_revision);
                     changes.push(put(record, revision));
                 }
-                None if watching.view.remove(&told.key).is_some() => changes.push(Change {
+                None if watch.view.remove(&change.key).is_some() => changes.push(Change {
                     revision,
-                    key: told.key.clone(),
+                    key: change.key.clone(),
                     put: None,
-                    reason: (told.had && !after_install).then(|| told.reason.unwrap().to_owned()),
+                    reason: (change.existed && !after_install).then(|| change.reason.unwrap().to_owned()),
                 }),
                 None => {}
             }
@@ -591,8 +593,8 @@ impl Generator {
             let parts: Vec<String> = change.key.split('/').map(str::to_owned).collect();
             (change.revision, parts)
         });
-        watching.position = through;
-        watching.stream.steps.push(Step {
+        watch.position = through;
+        watch.stream.steps.push(Step {
             at: self.now,
             kind: if changes.is_empty() {
                 StepKind::Progress
@@ -625,12 +627,12 @@ fn selects(selector: &Selector, key: &str) -> bool {
             .is_none_or(|prefix| service.starts_with(prefix.as_str()))
 }
 
-fn renewed(leases: &[i64], applied: &Applied) -> Answer {
-    let mut asked = leases.to_vec();
-    asked.sort_unstable();
-    asked.dedup();
+fn renewal_answer(leases: &[i64], applied: &Applied) -> Answer {
+    let mut sorted_ids = leases.to_vec();
+    sorted_ids.sort_unstable();
+    sorted_ids.dedup();
     let result = |lease: &i64| {
-        let at = asked.binary_search(lease).unwrap();
+        let at = sorted_ids.binary_search(lease).unwrap();
         let (outcome, instances) = match applied.renewals[at] {
             RenewalOutcome::Renewed { instances, .. } => (RenewOutcome::Renewed, instances),
             RenewalOutcome::NotFound => (RenewOutcome::NotFound, 0),
@@ -649,7 +651,7 @@ fn renewed(leases: &[i64], applied: &Applied) -> Answer {
     }
 }
 
-fn written(applied: &Applied) -> Answer {
+fn write_answer(applied: &Applied) -> Answer {
     let reply = &applied.replies[0];
     let outcome = match &reply.result {
         Ok(outcome) => outcome,
@@ -664,7 +666,7 @@ fn written(applied: &Applied) -> Answer {
             };
         }
     };
-    let told = match outcome {
+    let body = match outcome {
         Outcome::Registered { instance, .. }
         | Outcome::Updated {
             instance: Some(instance),
@@ -683,7 +685,7 @@ fn written(applied: &Applied) -> Answer {
     Answer::Done {
         revision: reply.revision.as_i64(),
         term: 1,
-        reply: told,
+        reply: body,
     }
 }
 
@@ -706,9 +708,9 @@ fn overview(of: Overview, records: &[Record], leases: &[LeaseInfo]) -> Vec<Row> 
                 .map(|it| parts(&it.key))
                 .collect();
             held.sort();
-            let itself = leases.iter().filter(|it| it.lease_id.as_i64() == id);
+            let requested = leases.iter().filter(|it| it.lease_id.as_i64() == id);
             let held = held.into_iter().map(|key| Row::Held(key.join("/")));
-            itself.map(lease).chain(held).collect()
+            requested.map(lease).chain(held).collect()
         }
         Overview::Services => {
             let mut services: BTreeMap<Vec<String>, (u32, i64)> = BTreeMap::new();

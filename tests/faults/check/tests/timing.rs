@@ -39,11 +39,11 @@ fn fault(kind: &str, node: &str, from: RunNanos, until: RunNanos) -> Fault {
 }
 
 /// Returns a history in which one call took `elapsed`, along with that call's node and send time.
-fn slow_call(which: fn(&Request) -> bool, elapsed: RunNanos) -> (History, String, RunNanos) {
+fn slow_call(predicate: fn(&Request) -> bool, elapsed: RunNanos) -> (History, String, RunNanos) {
     let mut history = generate(3, TURNS);
     let call = history.calls.iter_mut().find(|call| {
         let unknown = matches!(call.answer, Answer::Unknown { .. });
-        unknown && call.node.is_some() && which(&call.request)
+        unknown && call.node.is_some() && predicate(&call.request)
     });
     let call = call.unwrap();
     call.ended = call.sent + elapsed;
@@ -74,10 +74,10 @@ fn renewals_have_a_shorter_time_limit() {
 #[test]
 fn lost_field_is_reported() {
     let mut history = generate(4, TURNS);
-    let alone = |call: &&mut crate::history::Call| {
+    let is_first_attempt = |call: &&mut crate::history::Call| {
         is_register(&call.request) && call.attempt == 0 && matches!(call.answer, Answer::Done { .. })
     };
-    history.calls.iter_mut().find(alone).unwrap().request_digest = 7;
+    history.calls.iter_mut().find(is_first_attempt).unwrap().request_digest = 7;
     assert_eq!(rejecting_checkers(&history), ["I2"]);
 }
 
@@ -102,7 +102,7 @@ fn lease_held_without_renewals_is_reported() {
 
 #[test]
 fn invalid_revision_is_reported_without_panic() {
-    for nonsense in [-1, i64::MIN, i64::MAX] {
+    for invalid_revision in [-1, i64::MIN, i64::MAX] {
         let mut history = generate(6, TURNS);
         let list = history.calls.iter_mut().rev().find(|call| {
             matches!(call.request, Request::List { stale: false, .. }) && matches!(call.answer, Answer::Done { .. })
@@ -113,17 +113,17 @@ fn invalid_revision_is_reported_without_panic() {
             ..
         } = &mut list.unwrap().answer
         {
-            *revision = nonsense;
+            *revision = invalid_revision;
         }
         let stream = history.watches.iter_mut().rev().find(|stream| !stream.steps.is_empty());
-        stream.unwrap().steps.last_mut().unwrap().revision = nonsense;
-        assert!(!rejecting_checkers(&history).is_empty(), "{nonsense}");
+        stream.unwrap().steps.last_mut().unwrap().revision = invalid_revision;
+        assert!(!rejecting_checkers(&history).is_empty(), "{invalid_revision}");
     }
 }
 
 /// Returns a history with an idle watch whose node is partitioned after the last call. The watch ends `ends_after`
 /// nanoseconds into the partition.
-fn quiet_watch(max_age: RunNanos, ended: RunNanos) -> History {
+fn quiet_watch(max_age: RunNanos, ends_after: RunNanos) -> History {
     let mut history = generate(7, TURNS);
     let end = history.calls.iter().map(|call| call.ended).max().unwrap();
     let mut stream = history
@@ -137,7 +137,7 @@ fn quiet_watch(max_age: RunNanos, ended: RunNanos) -> History {
     stream.steps.truncate(1);
     stream.max_age_ns = Some(max_age);
     stream.ended = Some(crate::history::Ended {
-        at: end + ended,
+        at: end + ends_after,
         reason: "NO_QUORUM".into(),
     });
     let node = stream.node.clone().unwrap();
@@ -162,23 +162,23 @@ fn view_above_max_age_is_reported() {
     stream.steps[0].age_ns = Some(9 * S);
     assert_eq!(rejecting_checkers(&history), NONE);
     let stream = history.watches.last_mut().unwrap();
-    let mut again = stream.steps[0].clone();
-    (again.at, again.kind) = (again.at + 2 * S, StepKind::Progress);
-    again.changes.clear();
-    stream.steps.push(again);
+    let mut progress = stream.steps[0].clone();
+    (progress.at, progress.kind) = (progress.at + 2 * S, StepKind::Progress);
+    progress.changes.clear();
+    stream.steps.push(progress);
     assert_eq!(rejecting_checkers(&history), ["W11"]);
 }
 
 /// Returns a status sample of `n1` after a number of restarts. Its applied index is beyond the log, so no other check
 /// applies.
-fn sample(sent: RunNanos, life: u32, more: i64) -> Sample {
+fn sample(sent: RunNanos, life: u32, revision_offset: i64) -> Sample {
     Sample {
         node: "n1".into(),
         sent,
         ended: sent + MS,
         term: 1,
         leader: String::new(),
-        revision: 1_000_000 + more,
+        revision: 1_000_000 + revision_offset,
         log_index: 1_000_000,
         applied_index: 1_000_000,
         life,
@@ -186,22 +186,26 @@ fn sample(sent: RunNanos, life: u32, more: i64) -> Sample {
 }
 
 #[test]
-fn killed_node_may_lack_only_the_last_moment() {
+fn kill_may_only_lose_recently_applied_entries() {
     let mut history = generate(8, TURNS);
     let end = history.calls.iter().map(|call| call.ended).max().unwrap();
-    for (kind, before, back, expected) in [
+    for (kind, before, restart_offset, expected) in [
         ("kill", 40 * MS, 1, &NONE[..]),
         ("kill", 60 * MS, 1, &["R1"]),
         ("kill", 60 * MS, 2, &NONE),
         ("power_cut", 60 * MS, 1, &NONE),
     ] {
         let last = end + S;
-        history.samples = vec![sample(end, 0, 1), sample(last, 0, 2), sample(end + 4 * S, 1, back)];
+        history.samples = vec![
+            sample(end, 0, 1),
+            sample(last, 0, 2),
+            sample(end + 4 * S, 1, restart_offset),
+        ];
         history.faults = vec![fault(kind, "n1", last + MS + before, end + 3 * S)];
         assert_eq!(
             rejecting_checkers(&history),
             expected,
-            "{kind} after {before} ns, restarted at revision offset {back}"
+            "{kind} after {before} ns, restarted at revision offset {restart_offset}"
         );
     }
 }
@@ -217,19 +221,23 @@ fn second_of_two_kills_is_checked() {
         fault("kill", 2_100, 2_200),
         fault("kill_recovery", 2_200, 2_400),
     ];
-    for (back, expected) in [(2, &NONE[..]), (1, &["R1"])] {
+    for (restart_offset, expected) in [(2, &NONE[..]), (1, &["R1"])] {
         history.samples = vec![
             sample(end, 0, 1),
             sample(end + 1_200 * MS, 1, 1),
             sample(end + 1_900 * MS, 1, 2),
-            sample(end + 2_300 * MS, 2, back),
+            sample(end + 2_300 * MS, 2, restart_offset),
         ];
-        assert_eq!(rejecting_checkers(&history), expected, "restarted at revision offset {back}");
+        assert_eq!(
+            rejecting_checkers(&history),
+            expected,
+            "restarted at revision offset {restart_offset}"
+        );
     }
 }
 
 /// A Register with a 1 s TTL that succeeds on a retry at 0.9 s, and a list at 1.5 s that is missing the instance.
-const REPEATED: &str = r#"
+const RETRIED_REGISTER: &str = r#"
 {"run":{"harness":"test","seed":1,"nodes":3,"replay":"none"}}
 {"call":{"id":1,"client":1,"sent":0,"ended":100000000,"request":{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}},"answer":{"unknown":{"reason":"DEADLINE"}},"node":"n1","request_id":"r1"}}
 {"call":{"id":1,"client":1,"sent":900000000,"ended":910000000,"request":{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}},"answer":{"done":{"revision":1,"reply":{"record":{"key":"default/web/a","incarnation":1,"mark":"a1","create_revision":1,"mod_revision":1,"lease":1}}}},"node":"n1","attempt":1,"request_id":"r1"}}
@@ -242,8 +250,8 @@ const REPEATED: &str = r#"
 "#;
 
 #[test]
-fn ttl_counts_from_the_answered_attempt() {
-    let lines = REPEATED.lines().filter(|line| !line.is_empty());
+fn ttl_starts_at_the_acknowledged_retry() {
+    let lines = RETRIED_REGISTER.lines().filter(|line| !line.is_empty());
     let mut history = History::from_events(lines.map(|line| serde_json::from_str(line).unwrap())).unwrap();
     assert_eq!(rejecting_checkers(&history), ["L1"]);
     let list = history.calls.last_mut().unwrap();

@@ -7,16 +7,16 @@ use std::{
 
 use roster::registry::Outcome;
 
-use super::state::{RecordVersion, SearchStep, State};
+use super::state::{Operation, RecordVersion, State};
 use crate::{
-    check::Case,
+    check::CheckInput,
     history::{Answer, Call, Key, Record, Reply, Request, RunNanos, Selector},
     replay::{EventKind, ExpectedRecord, Position, RecordChange, service_of},
 };
 
 /// A call or lease expiry, with bounds on when it took effect.
 #[derive(Clone, Debug)]
-pub(in super::super) struct TimedStep {
+pub(in super::super) struct TimedOperation {
     pub(super) sent: RunNanos,
     /// `RunNanos::MAX` if unknown.
     pub(super) ended: RunNanos,
@@ -24,7 +24,7 @@ pub(in super::super) struct TimedStep {
     pub(super) hint: Position,
     /// The index into `History::calls`.
     pub(super) call: Option<usize>,
-    pub(super) step: SearchStep,
+    pub(super) operation: Operation,
 }
 
 /// Interns keys and marks as numbers. Keys of the same service get consecutive numbers.
@@ -37,7 +37,7 @@ pub(super) struct Keys {
 impl Keys {
     fn of(names: BTreeSet<&str>) -> Self {
         let mut names: Vec<Key> = names.into_iter().map(str::to_owned).collect();
-        names.sort_by(|one, other| (service_of(one), one).cmp(&(service_of(other), other)));
+        names.sort_by(|left, right| (service_of(left), left).cmp(&(service_of(right), right)));
         let numbers = names
             .iter()
             .zip(0..)
@@ -97,14 +97,14 @@ impl Keys {
     }
 
     /// Returns the state at a log position.
-    pub(super) fn state_at(&self, case: &Case<'_>, place: Position) -> State {
-        let revision = case.witness.revision_at(place);
-        let standing = self
+    pub(super) fn state_at(&self, input: &CheckInput<'_>, position: Position) -> State {
+        let revision = input.replay.revision_at(position);
+        let live_records = self
             .names
             .iter()
-            .filter_map(|key| case.witness.records.at(key, revision));
-        State::of(standing.filter_map(|shown| {
-            let record = &shown.record;
+            .filter_map(|key| input.replay.records.at(key, revision));
+        State::of(live_records.filter_map(|stored| {
+            let record = &stored.record;
             Some((
                 self.number(&record.key),
                 (record.incarnation, *self.marks.get(&record.mark)?),
@@ -114,54 +114,56 @@ impl Keys {
 }
 
 /// Returns all operations to linearize, in no particular order.
-pub(super) fn all(case: &Case<'_>) -> (Keys, Vec<TimedStep>) {
+pub(super) fn operations(input: &CheckInput<'_>) -> (Keys, Vec<TimedOperation>) {
     let mut names: BTreeSet<&str> = BTreeSet::new();
-    for call in &case.history.calls {
-        named(call, &mut names);
+    for call in &input.history.calls {
+        collect_keys(call, &mut names);
     }
-    let changes = case.witness.events.iter().flat_map(|event| &event.changes);
+    let changes = input.replay.events.iter().flat_map(|event| &event.changes);
     names.extend(changes.map(|change| change.key.as_str()));
     let mut keys = Keys::of(names);
     let mut ranges = BTreeMap::new();
-    let mut all = Vec::new();
-    let mut answered: BTreeSet<&str> = BTreeSet::new();
-    for (number, call) in case.history.calls.iter().enumerate() {
-        let Some(hint) = case.order.place[number] else { continue };
+    let mut operations = Vec::new();
+    let mut completed_ids: BTreeSet<&str> = BTreeSet::new();
+    for (number, call) in input.history.calls.iter().enumerate() {
+        let Some(hint) = input.order.position[number] else {
+            continue;
+        };
         // Attempts that share a request id form a single operation, which ends with the first response.
-        if call.request_id.as_ref().is_some_and(|id| !answered.insert(id)) {
+        if call.request_id.as_ref().is_some_and(|id| !completed_ids.insert(id)) {
             continue;
         }
-        let step = match &call.request {
+        let operation = match &call.request {
             // The response doesn't list the removed instances, so take them from the log.
-            Request::Revoke { .. } => gone(&mut keys, &case.witness.event(hint).changes),
-            _ => step(&mut keys, call, &mut ranges),
+            Request::Revoke { .. } => lease_removal(&mut keys, &input.replay.event(hint).changes),
+            _ => operation(&mut keys, call, &mut ranges),
         };
-        all.extend(step.map(|step| TimedStep {
-            sent: case.history.calls[case.matches.first_attempts[number]].sent,
+        operations.extend(operation.map(|operation| TimedOperation {
+            sent: input.history.calls[input.matches.first_attempts[number]].sent,
             ended: call.ended,
             hint,
             call: Some(number),
-            step,
+            operation,
         }));
     }
-    unknown(case, &mut keys, &mut all);
-    for (at, event) in case.witness.events.iter().enumerate() {
-        if let EventKind::Expired(_) = event.what
-            && let Some(step) = gone(&mut keys, &event.changes)
+    add_ambiguous_writes(input, &mut keys, &mut operations);
+    for (at, event) in input.replay.events.iter().enumerate() {
+        if let EventKind::Expired(_) = event.kind
+            && let Some(operation) = lease_removal(&mut keys, &event.changes)
         {
-            all.push(TimedStep {
+            operations.push(TimedOperation {
                 sent: 0,
                 ended: RunNanos::MAX,
                 hint: at + 1,
                 call: None,
-                step,
+                operation,
             });
         }
     }
-    (keys, all)
+    (keys, operations)
 }
 
-fn named<'a>(call: &'a Call, names: &mut BTreeSet<&'a str>) {
+fn collect_keys<'a>(call: &'a Call, names: &mut BTreeSet<&'a str>) {
     match &call.request {
         Request::Register { key, .. }
         | Request::Update { key, .. }
@@ -179,17 +181,17 @@ fn named<'a>(call: &'a Call, names: &mut BTreeSet<&'a str>) {
     }
 }
 
-fn gone(keys: &mut Keys, changes: &[RecordChange]) -> Option<SearchStep> {
+fn lease_removal(keys: &mut Keys, changes: &[RecordChange]) -> Option<Operation> {
     let before = changes.iter().filter_map(|change| change.before.as_ref());
     let records: Vec<_> = before
-        .map(|shown: &std::sync::Arc<ExpectedRecord>| keys.record(&shown.record))
+        .map(|stored: &std::sync::Arc<ExpectedRecord>| keys.record(&stored.record))
         .collect();
-    (!records.is_empty()).then_some(SearchStep::Gone(records))
+    (!records.is_empty()).then_some(Operation::EndLease(records))
 }
 
 /// Adds the writes that got no response but were committed. They may be linearized at any time after they were sent.
-fn unknown(case: &Case<'_>, keys: &mut Keys, all: &mut Vec<TimedStep>) {
-    for group in case.matches.groups.values() {
+fn add_ambiguous_writes(input: &CheckInput<'_>, keys: &mut Keys, operations: &mut Vec<TimedOperation>) {
+    for group in input.matches.groups.values() {
         // A truncated history may be missing the attempts. In that case, assume the earliest possible send time.
         let sent = group
             .attempts
@@ -197,41 +199,45 @@ fn unknown(case: &Case<'_>, keys: &mut Keys, all: &mut Vec<TimedStep>) {
             .map(|attempt| attempt.call.sent)
             .min()
             .unwrap_or(0);
-        let taken: Vec<Position> = group.attempts.iter().filter_map(|it| case.order.place[it.at]).collect();
-        for place in group.commands.iter().filter(|place| !taken.contains(place)) {
-            let event = case.witness.event(*place);
+        let matched: Vec<Position> = group
+            .attempts
+            .iter()
+            .filter_map(|it| input.order.position[it.at])
+            .collect();
+        for position in group.commands.iter().filter(|position| !matched.contains(position)) {
+            let event = input.replay.event(*position);
             let EventKind::Command {
                 request,
                 reply,
-                repeats: None,
+                duplicate_of: None,
                 ..
-            } = &event.what
+            } = &event.kind
             else {
                 continue;
             };
-            let step = match &reply.result {
+            let operation = match &reply.result {
                 Err(_) => None,
-                Ok(Outcome::Revoked { .. }) => gone(keys, &event.changes),
+                Ok(Outcome::Revoked { .. }) => lease_removal(keys, &event.changes),
                 Ok(Outcome::Deregistered { existed: false }) => None,
                 Ok(_) => write(keys, request),
             };
-            all.extend(step.map(|step| TimedStep {
+            operations.extend(operation.map(|operation| TimedOperation {
                 sent,
                 ended: RunNanos::MAX,
-                hint: *place,
+                hint: *position,
                 call: group.attempts.first().map(|attempt| attempt.at),
-                step,
+                operation,
             }));
         }
     }
 }
 
 /// Returns the effect of a successful write.
-fn write(keys: &mut Keys, request: &Request) -> Option<SearchStep> {
+fn write(keys: &mut Keys, request: &Request) -> Option<Operation> {
     match request {
         Request::Register {
             key, incarnation, mark, ..
-        } => Some(SearchStep::Put(vec![(
+        } => Some(Operation::Put(vec![(
             keys.number(key),
             (*incarnation, keys.mark(mark)),
         )])),
@@ -241,21 +247,21 @@ fn write(keys: &mut Keys, request: &Request) -> Option<SearchStep> {
             mark,
             ..
         } => {
-            let life = (*incarnation, keys.mark(mark));
-            Some(SearchStep::Put(
-                names.iter().map(|key| (keys.number(key), life)).collect(),
+            let version = (*incarnation, keys.mark(mark));
+            Some(Operation::Put(
+                names.iter().map(|key| (keys.number(key), version)).collect(),
             ))
         }
         Request::Update {
             key, incarnation, mark, ..
-        } => Some(SearchStep::Mark {
+        } => Some(Operation::Mark {
             key: keys.number(key),
-            asker: *incarnation,
+            incarnation: *incarnation,
             mark: keys.mark(mark),
         }),
-        Request::Deregister { key, incarnation, .. } => Some(SearchStep::Remove {
+        Request::Deregister { key, incarnation, .. } => Some(Operation::Remove {
             key: keys.number(key),
-            asker: *incarnation,
+            incarnation: *incarnation,
         }),
         _ => None,
     }
@@ -264,7 +270,7 @@ fn write(keys: &mut Keys, request: &Request) -> Option<SearchStep> {
 type Ranges = BTreeMap<String, Vec<(u32, u32)>>;
 
 /// Converts a completed call into an operation. Returns `None` for calls that the search ignores.
-fn step(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<SearchStep> {
+fn operation(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<Operation> {
     match (&call.request, &call.answer) {
         (request, _) if request.is_stale_read() => None,
         (Request::Get { key, .. }, answer) => get(keys, key, answer),
@@ -277,7 +283,7 @@ fn step(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<SearchStep>
         ) => {
             let name = format!("{selector:?}");
             let ranges = ranges.entry(name).or_insert_with(|| keys.ranges(selector)).clone();
-            Some(SearchStep::Shows {
+            Some(Operation::Read {
                 ranges,
                 records: records.iter().map(|record| keys.record(record)).collect(),
                 // The search doesn't model status or tags, so it can't verify that a filtered list is complete.
@@ -290,64 +296,69 @@ fn step(keys: &mut Keys, call: &Call, ranges: &mut Ranges) -> Option<SearchStep>
                 reply: Reply::Gone { existed: false },
                 ..
             },
-        ) => Some(SearchStep::Absent(keys.number(key))),
+        ) => Some(Operation::Absent(keys.number(key))),
         (request, Answer::Done { .. }) => write(keys, request),
         (Request::Update { key, .. }, Answer::Rejected { reason, .. }) if reason == "INSTANCE_NOT_FOUND" => {
-            Some(SearchStep::Absent(keys.number(key)))
+            Some(Operation::Absent(keys.number(key)))
         }
         (
             Request::Register { key, incarnation, .. }
             | Request::Update { key, incarnation, .. }
             | Request::Deregister { key, incarnation, .. },
             Answer::Rejected { reason, .. },
-        ) if reason == "FENCED" => Some(SearchStep::Fenced {
+        ) if reason == "FENCED" => Some(Operation::Fenced {
             key: keys.number(key),
-            asker: *incarnation,
+            incarnation: *incarnation,
         }),
         _ => None,
     }
 }
 
-fn get(keys: &mut Keys, key: &Key, answer: &Answer) -> Option<SearchStep> {
+fn get(keys: &mut Keys, key: &Key, answer: &Answer) -> Option<Operation> {
     match answer {
         Answer::Done {
             reply: Reply::Read { records, .. },
             ..
         } => {
             let number = keys.number(key);
-            Some(SearchStep::Shows {
+            Some(Operation::Read {
                 ranges: vec![(number, number.saturating_add(1))],
                 records: records.iter().map(|record| keys.record(record)).collect(),
                 exactly: true,
             })
         }
         Answer::Rejected { reason, .. } | Answer::Failed { reason } if reason == "INSTANCE_NOT_FOUND" => {
-            Some(SearchStep::Absent(keys.number(key)))
+            Some(Operation::Absent(keys.number(key)))
         }
         _ => None,
     }
 }
 
 /// Splits an operation into one operation per key. Multi-key and filtered lists are dropped.
-pub(super) fn split(call: &TimedStep) -> Vec<(u32, TimedStep)> {
-    let part = |key: u32, step: SearchStep| (key, TimedStep { step, ..call.clone() });
-    match &call.step {
-        SearchStep::Put(records) => records
+pub(super) fn split(call: &TimedOperation) -> Vec<(u32, TimedOperation)> {
+    let part = |key: u32, operation: Operation| {
+        (
+            key,
+            TimedOperation {
+                operation,
+                ..call.clone()
+            },
+        )
+    };
+    match &call.operation {
+        Operation::Put(records) => records.iter().map(|it| part(it.0, Operation::Put(vec![*it]))).collect(),
+        Operation::EndLease(records) => records
             .iter()
-            .map(|it| part(it.0, SearchStep::Put(vec![*it])))
+            .map(|it| part(it.0, Operation::EndLease(vec![*it])))
             .collect(),
-        SearchStep::Gone(records) => records
-            .iter()
-            .map(|it| part(it.0, SearchStep::Gone(vec![*it])))
-            .collect(),
-        SearchStep::Mark { key, .. }
-        | SearchStep::Remove { key, .. }
-        | SearchStep::Absent(key)
-        | SearchStep::Fenced { key, .. } => {
-            vec![part(*key, call.step.clone())]
+        Operation::Mark { key, .. }
+        | Operation::Remove { key, .. }
+        | Operation::Absent(key)
+        | Operation::Fenced { key, .. } => {
+            vec![part(*key, call.operation.clone())]
         }
-        SearchStep::Shows { ranges, exactly, .. } => match ranges.as_slice() {
-            [(from, to)] if *exactly && from.checked_add(1) == Some(*to) => vec![part(*from, call.step.clone())],
+        Operation::Read { ranges, exactly, .. } => match ranges.as_slice() {
+            [(from, to)] if *exactly && from.checked_add(1) == Some(*to) => vec![part(*from, call.operation.clone())],
             _ => Vec::new(),
         },
     }

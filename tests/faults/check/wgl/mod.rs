@@ -19,78 +19,86 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::{Case, Findings};
+use super::{CheckInput, Findings};
 use crate::description::Description;
-use calls::{TimedStep, all, split};
+use calls::{TimedOperation, operations, split};
 use search::{Verdict, search};
 use state::State;
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     // This uses the real clock, which only affects the result if the search times out.
-    let until = Instant::now() + case.options.wgl_time_max;
-    let (keys, mut calls) = all(case);
+    let deadline = Instant::now() + input.options.wgl_time_max;
+    let (keys, mut calls) = operations(input);
     // Sort each read after the write it observed, so that it can't land in an earlier window than the write.
-    calls.sort_by_key(|call| (call.hint, call.step.is_read(), call.sent));
-    let mut of_key: BTreeMap<u32, Vec<TimedStep>> = BTreeMap::new();
+    calls.sort_by_key(|call| (call.hint, call.operation.is_read(), call.sent));
+    let mut by_key: BTreeMap<u32, Vec<TimedOperation>> = BTreeMap::new();
     for call in &calls {
         for (key, part) in split(call) {
-            of_key.entry(key).or_default().push(part);
+            by_key.entry(key).or_default().push(part);
         }
     }
-    for (key, calls) in of_key {
+    for (key, calls) in by_key {
         findings.count_checked("I5", calls.len());
-        let what = format!("the history of {}", keys.name(key));
-        if !judge(case, &what, &State::default(), &calls, until, findings) {
+        let subject = format!("the history of {}", keys.name(key));
+        if !check_linearizable(input, &subject, &State::default(), &calls, deadline, findings) {
             return;
         }
     }
     let mut state = State::default();
-    for window in calls.chunks(case.options.wgl_window.max(1)) {
+    for window in calls.chunks(input.options.wgl_window.max(1)) {
         findings.count_checked("I5", window.len());
         let (from, to) = (window[0].hint, window[window.len() - 1].hint);
-        let what = format!("the whole-state window at log positions {from} to {to}");
-        if !judge(case, &what, &state, window, until, findings) {
+        let subject = format!("the whole-state window at log positions {from} to {to}");
+        if !check_linearizable(input, &subject, &state, window, deadline, findings) {
             return;
         }
-        state = keys.state_at(case, to);
+        state = keys.state_at(input, to);
     }
 }
 
 /// Runs one search and reports any violation. Returns false if the time budget is exhausted.
-fn judge(
-    case: &Case<'_>,
-    what: &str,
+fn check_linearizable(
+    input: &CheckInput<'_>,
+    subject: &str,
     start: &State,
-    calls: &[TimedStep],
-    until: Instant,
+    calls: &[TimedOperation],
+    deadline: Instant,
     findings: &mut Findings<'_>,
 ) -> bool {
-    match search(start, calls, until) {
+    match search(start, calls, deadline) {
         Verdict::Linearizable => true,
         Verdict::NotLinearizable { placed, stuck } => {
-            let story = Description::new(format!(
-                "{what} is not linearizable: after {placed} of {} calls, none of these can follow",
+            let description = Description::new(format!(
+                "{subject} is not linearizable: after {placed} of {} calls, none of these can follow",
                 calls.len()
             ));
-            findings.add_violation("I5", add_stuck_calls(case, story, calls, &stuck));
+            findings.add_violation("I5", add_stuck_calls(input, description, calls, &stuck));
             true
         }
         Verdict::GaveUp { placed } => {
-            let limit: Duration = case.options.wgl_time_max;
-            let story = Description::new(format!(
-                "the search of {what} timed out after {} s with {placed} of {} calls ordered; use smaller windows",
+            let limit: Duration = input.options.wgl_time_max;
+            let description = Description::new(format!(
+                "the search of {subject} timed out after {} s with {placed} of {} calls ordered; use smaller windows",
                 limit.as_secs(),
                 calls.len()
             ));
-            findings.add_violation("I5", story);
+            findings.add_violation("I5", description);
             false
         }
     }
 }
 
-fn add_stuck_calls(case: &Case<'_>, story: Description, calls: &[TimedStep], stuck: &[usize]) -> Description {
-    stuck.iter().take(6).fold(story, |story, at| match calls[*at].call {
-        Some(call) => story.call(&case.history.calls[call]),
-        None => story.event(case.witness, calls[*at].hint),
-    })
+fn add_stuck_calls(
+    input: &CheckInput<'_>,
+    description: Description,
+    calls: &[TimedOperation],
+    stuck: &[usize],
+) -> Description {
+    stuck
+        .iter()
+        .take(6)
+        .fold(description, |description, at| match calls[*at].call {
+            Some(call) => description.call(&input.history.calls[call]),
+            None => description.event(input.replay, calls[*at].hint),
+        })
 }

@@ -6,12 +6,12 @@
 use std::{collections::HashSet, time::Instant};
 
 use super::{
-    calls::TimedStep,
+    calls::TimedOperation,
     state::{State, wide_hash},
 };
 
 /// The number of search iterations between timeout checks.
-const STEPS_PER_LOOK: u32 = 256;
+const STEPS_PER_TIMEOUT_CHECK: u32 = 256;
 
 /// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,19 +48,19 @@ impl LinkedList {
     /// Creates a list in the given order. An extra slot at the end serves as the sentinel head.
     fn of(order: &[usize]) -> Self {
         let head = order.len();
-        let mut chain = Self {
+        let mut list = Self {
             next: vec![head; head + 1],
             previous: vec![head; head + 1],
         };
         let mut last = head;
-        for &number in order {
-            chain.next[last] = number;
-            chain.previous[number] = last;
-            last = number;
+        for &index in order {
+            list.next[last] = index;
+            list.previous[index] = last;
+            last = index;
         }
-        chain.next[last] = head;
-        chain.previous[head] = last;
-        chain
+        list.next[last] = head;
+        list.previous[head] = last;
+        list
     }
 
     fn head(&self) -> usize {
@@ -71,25 +71,25 @@ impl LinkedList {
         Some(self.next[self.head()]).filter(|first| *first != self.head())
     }
 
-    fn after(&self, number: usize) -> Option<usize> {
-        Some(self.next[number]).filter(|next| *next != self.head())
+    fn after(&self, index: usize) -> Option<usize> {
+        Some(self.next[index]).filter(|next| *next != self.head())
     }
 
-    fn take(&mut self, number: usize) {
-        let (before, after) = (self.previous[number], self.next[number]);
+    fn take(&mut self, index: usize) {
+        let (before, after) = (self.previous[index], self.next[index]);
         self.next[before] = after;
         self.previous[after] = before;
     }
 
-    fn put_back(&mut self, number: usize) {
-        let (before, after) = (self.previous[number], self.next[number]);
-        self.next[before] = number;
-        self.previous[after] = number;
+    fn put_back(&mut self, index: usize) {
+        let (before, after) = (self.previous[index], self.next[index]);
+        self.next[before] = index;
+        self.previous[after] = index;
     }
 }
 
 impl RemainingCalls {
-    fn of(calls: &[TimedStep]) -> Self {
+    fn of(calls: &[TimedOperation]) -> Self {
         let mut order: Vec<usize> = (0..calls.len()).collect();
         order.sort_by_key(|at| calls[*at].sent);
         let by_sent = LinkedList::of(&order);
@@ -99,34 +99,34 @@ impl RemainingCalls {
     }
 
     /// Returns the calls that may come next, in log order.
-    fn candidates(&self, calls: &[TimedStep]) -> Vec<usize> {
+    fn candidates(&self, calls: &[TimedOperation]) -> Vec<usize> {
         let Some(first) = self.by_ended.first() else {
             return Vec::new();
         };
-        let by = calls[first].ended;
+        let earliest_end = calls[first].ended;
         let mut next = Vec::new();
         let mut at = self.by_sent.first();
-        while let Some(number) = at.filter(|number| calls[*number].sent <= by) {
-            next.push(number);
-            at = self.by_sent.after(number);
+        while let Some(index) = at.filter(|index| calls[*index].sent <= earliest_end) {
+            next.push(index);
+            at = self.by_sent.after(index);
         }
-        next.sort_by_key(|number| (calls[*number].hint, *number));
+        next.sort_by_key(|index| (calls[*index].hint, *index));
         next
     }
 
-    fn take(&mut self, number: usize) {
-        self.by_sent.take(number);
-        self.by_ended.take(number);
+    fn take(&mut self, index: usize) {
+        self.by_sent.take(index);
+        self.by_ended.take(index);
     }
 
-    fn put_back(&mut self, number: usize) {
-        self.by_ended.put_back(number);
-        self.by_sent.put_back(number);
+    fn put_back(&mut self, index: usize) {
+        self.by_ended.put_back(index);
+        self.by_sent.put_back(index);
     }
 }
 
 /// Searches for an order of all calls that begins in the state `start`.
-pub(super) fn search(start: &State, calls: &[TimedStep], until: Instant) -> Verdict {
+pub(super) fn search(start: &State, calls: &[TimedOperation], deadline: Instant) -> Verdict {
     let mut remaining = RemainingCalls::of(calls);
     let mut visited: HashSet<u128> = HashSet::new();
     let mut placed_hash = 0_u128;
@@ -143,25 +143,25 @@ pub(super) fn search(start: &State, calls: &[TimedStep], until: Instant) -> Verd
             return Verdict::Linearizable;
         }
         steps += 1;
-        if steps.is_multiple_of(STEPS_PER_LOOK) && Instant::now() >= until {
+        if steps.is_multiple_of(STEPS_PER_TIMEOUT_CHECK) && Instant::now() >= deadline {
             return Verdict::GaveUp { placed: longest };
         }
         let Some(frame) = frames.last_mut() else {
             return Verdict::NotLinearizable { placed: longest, stuck };
         };
         let mut reached = None;
-        while let Some(&number) = frame.next.get(frame.tried) {
+        while let Some(&index) = frame.next.get(frame.tried) {
             frame.tried += 1;
-            if let Some(state) = frame.before.after(&calls[number].step) {
-                let hash = placed_hash ^ wide_hash(&number);
+            if let Some(state) = frame.before.after(&calls[index].operation) {
+                let hash = placed_hash ^ wide_hash(&index);
                 if visited.insert(hash.rotate_left(64) ^ state.hash().wrapping_mul(STATE_FACTOR)) {
-                    reached = Some((number, state, hash));
+                    reached = Some((index, state, hash));
                     break;
                 }
             }
         }
-        if let Some((number, state, hash)) = reached {
-            remaining.take(number);
+        if let Some((index, state, hash)) = reached {
+            remaining.take(index);
             placed_hash = hash;
             let next = remaining.candidates(calls);
             if placed + 1 > longest {
@@ -189,29 +189,29 @@ const STATE_FACTOR: u128 = 0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835;
 
 #[cfg(test)]
 mod tests {
-    use super::{super::state::SearchStep, *};
+    use super::{super::state::Operation, *};
 
-    fn call(sent: u64, ended: u64, step: SearchStep) -> TimedStep {
-        TimedStep {
+    fn call(sent: u64, ended: u64, operation: Operation) -> TimedOperation {
+        TimedOperation {
             sent,
             ended,
             hint: 0,
             call: None,
-            step,
+            operation,
         }
     }
 
-    fn put(sent: u64, ended: u64, mark: u32) -> TimedStep {
-        call(sent, ended, SearchStep::Put(vec![(0, (1, mark))]))
+    fn put(sent: u64, ended: u64, mark: u32) -> TimedOperation {
+        call(sent, ended, Operation::Put(vec![(0, (1, mark))]))
     }
 
-    fn get(sent: u64, ended: u64, mark: u32) -> TimedStep {
+    fn get(sent: u64, ended: u64, mark: u32) -> TimedOperation {
         let records = vec![(0, (1, mark))];
         let ranges = vec![(0, 1)];
         call(
             sent,
             ended,
-            SearchStep::Shows {
+            Operation::Read {
                 ranges,
                 records,
                 exactly: true,
@@ -219,7 +219,7 @@ mod tests {
         )
     }
 
-    fn verdict(calls: &[TimedStep]) -> Verdict {
+    fn verdict(calls: &[TimedOperation]) -> Verdict {
         search(
             &State::default(),
             calls,
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_must_not_go_back() {
+    fn reads_must_be_monotonic() {
         let (first, second) = (put(0, 10, 1), put(0, 10, 2));
         assert_eq!(
             verdict(&[first.clone(), second.clone(), get(11, 12, 1), get(13, 14, 1)]),
@@ -238,8 +238,11 @@ mod tests {
             verdict(&[first.clone(), second.clone(), get(1, 2, 2), get(3, 4, 1)]),
             Verdict::Linearizable
         );
-        let back = verdict(&[first, second, get(11, 12, 2), get(13, 14, 1)]);
-        assert!(matches!(back, Verdict::NotLinearizable { placed: 3, .. }), "{back:?}");
+        let regression = verdict(&[first, second, get(11, 12, 2), get(13, 14, 1)]);
+        assert!(
+            matches!(regression, Verdict::NotLinearizable { placed: 3, .. }),
+            "{regression:?}"
+        );
     }
 
     #[test]
@@ -253,7 +256,7 @@ mod tests {
 
     #[test]
     fn search_gives_up_at_time_limit() {
-        let mut calls: Vec<TimedStep> = (1..200).map(|mark| put(0, u64::MAX - 1, mark)).collect();
+        let mut calls: Vec<TimedOperation> = (1..200).map(|mark| put(0, u64::MAX - 1, mark)).collect();
         calls.push(get(0, u64::MAX - 1, 1_000));
         let verdict = search(&State::default(), &calls, Instant::now());
         assert!(matches!(verdict, Verdict::GaveUp { .. }), "{verdict:?}");

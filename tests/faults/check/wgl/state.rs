@@ -16,31 +16,31 @@ pub(super) struct State {
 
 /// An operation on the model: either a write, or an observation that the state must match.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum SearchStep {
+pub(super) enum Operation {
     /// Register: upserts the records. None of them may already exist with a newer incarnation.
     Put(Vec<(u32, RecordVersion)>),
     /// Update: sets the mark of an existing record, whose incarnation must not exceed `incarnation` (0 = any).
-    Mark { key: u32, asker: i64, mark: u32 },
+    Mark { key: u32, incarnation: i64, mark: u32 },
     /// Deregister: removes an existing record, whose incarnation must not exceed `incarnation` (0 = any).
-    Remove { key: u32, asker: i64 },
+    Remove { key: u32, incarnation: i64 },
     /// Lease expiry or revocation: removes the given records, which must exist.
-    Gone(Vec<(u32, RecordVersion)>),
+    EndLease(Vec<(u32, RecordVersion)>),
     /// A call that found no record for this key.
     Absent(u32),
     /// A `FENCED` rejection: the record must either be absent or be newer than `incarnation`.
-    Fenced { key: u32, asker: i64 },
+    Fenced { key: u32, incarnation: i64 },
     /// A read: `records` must exist. If `exactly` is set, the key ranges must contain no other records.
-    Shows {
+    Read {
         ranges: Vec<(u32, u32)>,
         records: Vec<(u32, RecordVersion)>,
         exactly: bool,
     },
 }
 
-impl SearchStep {
+impl Operation {
     /// Returns true if the operation is read-only.
     pub(super) fn is_read(&self) -> bool {
-        matches!(self, Self::Absent(_) | Self::Fenced { .. } | Self::Shows { .. })
+        matches!(self, Self::Absent(_) | Self::Fenced { .. } | Self::Read { .. })
     }
 }
 
@@ -52,77 +52,73 @@ impl State {
     /// Creates a state with these records.
     pub(super) fn of(records: impl IntoIterator<Item = (u32, RecordVersion)>) -> Self {
         let mut state = Self::default();
-        for (key, life) in records {
-            state.put(key, life);
+        for (key, version) in records {
+            state.put(key, version);
         }
         state
     }
 
-    fn put(&mut self, key: u32, life: RecordVersion) {
+    fn put(&mut self, key: u32, version: RecordVersion) {
         self.remove(key);
-        self.hash ^= wide_hash(&(key, life));
-        self.records.insert(key, life);
+        self.hash ^= wide_hash(&(key, version));
+        self.records.insert(key, version);
     }
 
     fn remove(&mut self, key: u32) {
-        if let Some(life) = self.records.remove(&key) {
-            self.hash ^= wide_hash(&(key, life));
+        if let Some(version) = self.records.remove(&key) {
+            self.hash ^= wide_hash(&(key, version));
         }
     }
 
-    fn stands(&self, key: u32, caller: i64) -> Option<RecordVersion> {
-        let life = *self.records.get(&key)?;
-        (caller == 0 || life.0 <= caller).then_some(life)
+    fn writable_version(&self, key: u32, incarnation: i64) -> Option<RecordVersion> {
+        let version = *self.records.get(&key)?;
+        (incarnation == 0 || version.0 <= incarnation).then_some(version)
     }
 
     /// Returns the state after an operation, or `None` if the operation is illegal in this state.
-    pub(super) fn after(&self, step: &SearchStep) -> Option<Self> {
+    pub(super) fn after(&self, operation: &Operation) -> Option<Self> {
         let mut next = self.clone();
-        match step {
-            SearchStep::Put(records) => {
-                for (key, life) in records {
-                    if self.records.get(key).is_some_and(|stands| stands.0 > life.0) {
+        match operation {
+            Operation::Put(records) => {
+                for (key, version) in records {
+                    if self.records.get(key).is_some_and(|existing| existing.0 > version.0) {
                         return None;
                     }
-                    next.put(*key, *life);
+                    next.put(*key, *version);
                 }
             }
-            SearchStep::Mark {
-                key,
-                asker: caller,
-                mark,
-            } => {
-                let life = self.stands(*key, *caller)?;
-                next.put(*key, (life.0, *mark));
+            Operation::Mark { key, incarnation, mark } => {
+                let version = self.writable_version(*key, *incarnation)?;
+                next.put(*key, (version.0, *mark));
             }
-            SearchStep::Remove { key, asker: caller } => {
-                self.stands(*key, *caller)?;
+            Operation::Remove { key, incarnation } => {
+                self.writable_version(*key, *incarnation)?;
                 next.remove(*key);
             }
-            SearchStep::Gone(records) => {
-                for (key, life) in records {
-                    if self.records.get(key) != Some(life) {
+            Operation::EndLease(records) => {
+                for (key, version) in records {
+                    if self.records.get(key) != Some(version) {
                         return None;
                     }
                     next.remove(*key);
                 }
             }
-            SearchStep::Absent(key) => {
+            Operation::Absent(key) => {
                 if self.records.contains_key(key) {
                     return None;
                 }
             }
-            SearchStep::Fenced { key, asker: caller } => {
-                if self.records.get(key).is_some_and(|stands| stands.0 <= *caller) {
+            Operation::Fenced { key, incarnation } => {
+                if self.records.get(key).is_some_and(|existing| existing.0 <= *incarnation) {
                     return None;
                 }
             }
-            SearchStep::Shows {
+            Operation::Read {
                 ranges,
                 records,
                 exactly,
             } => {
-                if !self.shows(ranges, records, *exactly) {
+                if !self.matches_read(ranges, records, *exactly) {
                     return None;
                 }
             }
@@ -130,21 +126,24 @@ impl State {
         Some(next)
     }
 
-    fn shows(&self, ranges: &[(u32, u32)], records: &[(u32, RecordVersion)], exactly: bool) -> bool {
-        if records.iter().any(|(key, life)| self.records.get(key) != Some(life)) {
+    fn matches_read(&self, ranges: &[(u32, u32)], records: &[(u32, RecordVersion)], exactly: bool) -> bool {
+        if records
+            .iter()
+            .any(|(key, version)| self.records.get(key) != Some(version))
+        {
             return false;
         }
-        let there = ranges.iter().map(|(from, to)| self.records.range(*from..*to).count());
-        !exactly || there.sum::<usize>() == records.len()
+        let counts = ranges.iter().map(|(from, to)| self.records.range(*from..*to).count());
+        !exactly || counts.sum::<usize>() == records.len()
     }
 }
 
 /// Returns a 128-bit hash, which makes collisions negligible.
-pub(super) fn wide_hash(thing: &impl Hash) -> u128 {
+pub(super) fn wide_hash(value: &impl Hash) -> u128 {
     let half = |salt: u64| {
         let mut hasher = DefaultHasher::new();
         salt.hash(&mut hasher);
-        thing.hash(&mut hasher);
+        value.hash(&mut hasher);
         u128::from(hasher.finish())
     };
     half(1) << 64 | half(2)
