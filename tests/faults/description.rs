@@ -1,5 +1,4 @@
-//! Describes a violation: the events that contradict each other, in the order of time, and the command that repeats the
-//! run.
+//! Formats a violation: the conflicting events in chronological order, followed by the command that reproduces the run.
 
 use crate::{
     history::{Call, Fault, History, RunNanos, Step, WatchStream},
@@ -28,25 +27,25 @@ impl Description {
         }
     }
 
-    /// Adds a call that is part of the contradiction.
+    /// Adds a call involved in the violation.
     #[must_use]
     pub fn call(mut self, call: &Call) -> Self {
         self.lines.push((call.sent, call_line(call)));
         self
     }
 
-    /// Adds a step of a watch.
+    /// Adds a watch step.
     #[must_use]
     pub fn step(mut self, stream: &WatchStream, step: &Step) -> Self {
         self.lines.push((step.at, step_line(stream, step)));
         self
     }
 
-    /// Adds the log's event at a position.
+    /// Adds the log event at `position`.
     #[must_use]
-    pub fn event(mut self, witness: &LogReplay, position: Position) -> Self {
+    pub fn event(mut self, replay: &LogReplay, position: Position) -> Self {
         if position > 0 {
-            self.notes.push(event_line(witness, position));
+            self.notes.push(event_line(replay, position));
         }
         self
     }
@@ -73,7 +72,7 @@ impl Description {
         self
     }
 
-    /// Returns the whole text, with the seed and the command that repeats the run.
+    /// Renders the description, including the seed and the command that reproduces the run.
     #[must_use]
     pub fn render(mut self, history: &History) -> String {
         self.lines.sort();
@@ -84,7 +83,7 @@ impl Description {
         }
         let run = &history.run;
         text.push_str(&format!(
-            "\n    {} with seed {}; repeat with: {}",
+            "\n    {} with seed {}; reproduce with: {}",
             run.harness, run.seed, run.replay
         ));
         text
@@ -137,23 +136,27 @@ fn step_line(stream: &WatchStream, step: &Step) -> String {
     )
 }
 
-fn event_line(witness: &LogReplay, position: Position) -> String {
-    let event = witness.event(position);
-    let what = match &event.what {
+fn event_line(replay: &LogReplay, position: Position) -> String {
+    let event = replay.event(position);
+    let summary = match &event.kind {
         EventKind::Renewals(renewals) => format!("{} renewals", renewals.len()),
         EventKind::Expired(lease) => format!("lease {lease} expires"),
         EventKind::Command {
             request,
             reply,
-            repeats,
+            duplicate_of,
             ..
         } => {
-            let again = if repeats.is_some() { "repeated attempt of " } else { "" };
-            format!("{again}{request:?} => {:?}", reply.result)
+            let retry_prefix = if duplicate_of.is_some() {
+                "deduplicated retry of "
+            } else {
+                ""
+            };
+            format!("{retry_prefix}{request:?} => {:?}", reply.result)
         }
     };
     format!(
-        "log: index {} (term {}), revision {}, lease time {}: {what}",
+        "log: index {} (term {}), revision {}, lease time {}: {summary}",
         event.index,
         event.term,
         event.revision,

@@ -1,40 +1,40 @@
-//! Counts what happened in a run, and rejects runs in which too little happened to prove anything.
+//! Counts notable events in a run, and fails runs that exercised too little to be meaningful.
 
 use std::fmt;
 
-use super::{Case, Findings, timeline::SNAPSHOT_INSTALLED};
+use super::{CheckInput, Findings, timeline::SNAPSHOT_INSTALLED};
 use crate::{
     description::Description,
     history::{Answer, Start},
     replay::EventKind,
 };
 
-/// The minimum that must have happened in a run.
+/// The minimum coverage that a run must reach.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RequiredCoverage {
-    /// The minimum number of calls that were answered.
+    /// The minimum number of completed calls, including rejections.
     pub done: usize,
-    /// The minimum number of those during faults.
+    /// The minimum number of calls completed while a fault was active.
     pub done_during_faults: usize,
-    /// Whether a fault must have ended or paused the leader, or left it in a minority.
+    /// Requires a fault that killed or paused the leader, or partitioned it into a minority.
     pub leader_hit: bool,
-    /// Whether there must have been a time without a majority.
+    /// Requires a period without a majority.
     pub majority_lost: bool,
     /// The minimum number of leader changes.
     pub leader_changes: usize,
-    /// Whether a lease must have expired.
+    /// Requires a lease expiry.
     pub expiry: bool,
-    /// Whether some writes of unknown outcome must be in the log, and others not.
+    /// Requires at least one write with an unknown outcome that was committed, and at least one that wasn't.
     pub unknown_both_ways: bool,
-    /// Whether a watch must have been resumed.
+    /// Requires a resumed watch.
     pub resume: bool,
-    /// Whether a watch must have been reset because its history was compacted.
+    /// Requires a watch reset caused by compaction.
     pub compacted: bool,
-    /// Whether a node must have installed a snapshot, which is recorded as a fault of the kind `snapshot_installed`.
+    /// Requires a snapshot install, which harnesses record as a `snapshot_installed` pseudo-fault.
     pub snapshot_installed: bool,
 }
 
-/// Counts of what happened in a run.
+/// Counts of notable events in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     pub calls: usize,
@@ -50,7 +50,7 @@ pub struct Coverage {
     pub leader_changes: usize,
     pub snapshots_installed: usize,
     pub expiries: usize,
-    /// Attempts that changed nothing because an earlier one with the same request id had taken effect.
+    /// Retries that were deduplicated by request id.
     pub repeated: usize,
     pub watches: usize,
     pub changes: usize,
@@ -60,24 +60,31 @@ pub struct Coverage {
 }
 
 impl Coverage {
-    pub(super) fn of(case: &Case<'_>) -> Self {
+    pub(super) fn of(input: &CheckInput<'_>) -> Self {
         let mut coverage = Self {
-            faults: case.history.faults.len(),
-            leader_changes: case.witness.terms.len().saturating_sub(1),
+            faults: input.history.faults.len(),
+            leader_changes: input.replay.terms.len().saturating_sub(1),
             ..Self::default()
         };
-        coverage.count_calls(case);
-        for fault in &case.history.faults {
+        coverage.count_calls(input);
+        for fault in &input.history.faults {
             coverage.leader_hit += usize::from(fault.hit_leader);
             coverage.majority_lost += usize::from(!fault.majority_left);
             coverage.snapshots_installed += usize::from(fault.kind == SNAPSHOT_INSTALLED);
         }
-        let expired = |event: &&crate::replay::Event| matches!(event.what, EventKind::Expired(_));
-        coverage.expiries = case.witness.events.iter().filter(expired).count();
-        let repeated =
-            |event: &&crate::replay::Event| matches!(event.what, EventKind::Command { repeats: Some(_), .. });
-        coverage.repeated = case.witness.events.iter().filter(repeated).count();
-        for stream in &case.history.watches {
+        let expired = |event: &&crate::replay::Event| matches!(event.kind, EventKind::Expired(_));
+        coverage.expiries = input.replay.events.iter().filter(expired).count();
+        let repeated = |event: &&crate::replay::Event| {
+            matches!(
+                event.kind,
+                EventKind::Command {
+                    duplicate_of: Some(_),
+                    ..
+                }
+            )
+        };
+        coverage.repeated = input.replay.events.iter().filter(repeated).count();
+        for stream in &input.history.watches {
             coverage.watches += 1;
             coverage.resumes += usize::from(matches!(stream.start, Start::After(_)) && !stream.steps.is_empty());
             for step in &stream.steps {
@@ -89,23 +96,23 @@ impl Coverage {
         coverage
     }
 
-    fn count_calls(&mut self, case: &Case<'_>) {
-        for call in &case.history.calls {
+    fn count_calls(&mut self, input: &CheckInput<'_>) {
+        for call in &input.history.calls {
             self.calls += 1;
             match call.answer {
                 Answer::Done { .. } | Answer::Rejected { .. } => {
                     self.done += 1;
-                    let faulty = !case.timeline.is_calm(call.sent, call.ended);
+                    let faulty = !input.timeline.is_fault_free(call.sent, call.ended);
                     self.done_during_faults += usize::from(faulty);
                 }
                 Answer::Failed { .. } => self.failed += 1,
                 Answer::Unknown { .. } => self.unknown += 1,
             }
         }
-        for group in case.matches.groups.values() {
+        for group in input.matches.groups.values() {
             let unknown = |call: &Answer| matches!(call, Answer::Unknown { .. });
-            let all = group.attempts.iter().all(|it| unknown(&it.call.answer));
-            if all && !group.attempts.is_empty() {
+            let all_unknown = group.attempts.iter().all(|it| unknown(&it.call.answer));
+            if all_unknown && !group.attempts.is_empty() {
                 self.unknown_found += usize::from(!group.commands.is_empty());
                 self.unknown_not_found += usize::from(group.commands.is_empty());
             }
@@ -115,10 +122,10 @@ impl Coverage {
     pub(super) fn check(&self, required: &RequiredCoverage, findings: &mut Findings<'_>) {
         findings.count_checked("coverage", 1);
         let missing = [
-            (self.done < required.done, format!("{} calls answered", self.done)),
+            (self.done < required.done, format!("only {} calls completed", self.done)),
             (
                 self.done_during_faults < required.done_during_faults,
-                format!("{} calls answered during faults", self.done_during_faults),
+                format!("only {} calls completed during faults", self.done_during_faults),
             ),
             (
                 required.leader_hit && self.leader_hit == 0,
@@ -136,7 +143,7 @@ impl Coverage {
             (
                 required.unknown_both_ways && (self.unknown_found == 0 || self.unknown_not_found == 0),
                 format!(
-                    "of the writes of unknown outcome, {} are in the log and {} are not",
+                    "need both committed and uncommitted writes with an unknown outcome, got {} and {}",
                     self.unknown_found, self.unknown_not_found
                 ),
             ),
@@ -150,8 +157,11 @@ impl Coverage {
                 "no snapshot was installed".to_owned(),
             ),
         ];
-        for (_, what) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
-            findings.add_violation("coverage", Description::new(format!("too little happened: {what}")));
+        for (_, problem) in missing.into_iter().filter(|(is_missing, _)| *is_missing) {
+            findings.add_violation(
+                "coverage",
+                Description::new(format!("insufficient coverage: {problem}")),
+            );
         }
     }
 }
@@ -160,8 +170,8 @@ impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "coverage: {} calls ({} answered, {} of them during faults; {} failed; {} of unknown outcome, with {} \
-             writes, of which {} are in the log); {} repeated attempts; {} faults ({} hit the leader, {} left no \
+            "coverage: {} calls ({} completed, {} of them during faults; {} failed; {} with unknown outcome); {} \
+             ambiguous writes ({} committed); {} deduplicated retries; {} faults ({} hit the leader, {} left no \
              majority), {} leader changes, {} installed snapshots, {} expiries; {} watches with {} changes, {} resumes, \
              {} resets ({} compacted)",
             self.calls,

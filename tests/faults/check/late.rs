@@ -1,68 +1,68 @@
-//! I7: no attempt is proposed after its deadline, wherever it was delayed between two nodes.
+//! I7: no attempt is proposed after its deadline, even if it was delayed between nodes.
 //!
-//! The log doesn't tell when a command was proposed, but that was after all earlier commands had been sent. So this
-//! checker detects a late attempt only if a command of another call precedes it.
+//! The log doesn't record when a command was proposed, but it gives a lower bound: every command earlier in the log
+//! must already have been sent. A late attempt is therefore only detected if it follows another call's command.
 //!
-//! A node counts the deadline from the arrival of the request. Attempts that a fault may have delayed on their way to
-//! the first node therefore aren't checked.
+//! A node starts the timeout when the request arrives, so attempts that a fault may have delayed between the client and
+//! the first node aren't checked.
 
 use std::time::Duration;
 
-use super::{Case, Findings, options::ns};
+use super::{CheckInput, Findings, options::ns};
 use crate::{
     description::{Description, time},
     history::{Answer, Call, ClientImpact, Fault, RunNanos},
     replay::{Attempt, Group, Position},
 };
 
-/// The maximum time for which a node waits for a quorum, whatever deadline the caller sets.
-const CALL_MAX: Duration = Duration::from_secs(5);
-/// The maximum age of the clock reading with which a node converts a deadline to the leader's clock. A clock fault
-/// still matters for this long after its end.
-const CLOCK_READING_MAX: Duration = Duration::from_secs(2);
-/// Faults of the clocks that measure deadlines.
-const CLOCKS: [&str; 3] = ["clock_rate", "clock_still", "clock_leap"];
-/// Faults of a node that delay the requests of its clients. If a node ends, these are lost with their connections
-/// instead.
-const DELAYS_REQUESTS: [&str; 2] = ["pause", "no_files"];
+/// The server's cap on waiting for a quorum, regardless of the caller's deadline.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node converts deadlines to the leader's clock using a reading that may be this old. A clock fault can therefore
+/// affect deadlines for this long after it is healed.
+const CLOCK_READING_MAX_AGE: Duration = Duration::from_secs(2);
+/// Faults that affect the clocks used for deadlines.
+const CLOCK_FAULTS: [&str; 3] = ["clock_rate", "clock_still", "clock_leap"];
+/// Node faults that delay client requests. Kills aren't listed, because they drop requests rather than delay them.
+const DELAYING_FAULTS: [&str; 2] = ["pause", "no_files"];
 
-pub(super) fn check(case: &Case<'_>, findings: &mut Findings<'_>) {
-    let earliest = earliest_proposals(case);
-    for group in case.matches.groups.values() {
+pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
+    let earliest = earliest_proposals(input);
+    for group in input.matches.groups.values() {
         let is_recorded = |it: &Attempt<'_>| it.call.node.is_some() && it.call.deadline_ns > 0;
         if group.attempts.is_empty() || !group.attempts.iter().all(is_recorded) {
             continue;
         }
         let attempts = group.attempts.iter();
-        let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal(case, it.call)).collect();
-        let not_judged = latest.iter().filter(|latest| **latest == RunNanos::MAX).count();
-        findings.count_checked("I7", group.commands.len().saturating_sub(not_judged));
-        // The last n commands need n attempts that could still have been proposed then.
+        let latest: Vec<RunNanos> = attempts.filter_map(|it| latest_proposal(input, it.call)).collect();
+        let unchecked = latest.iter().filter(|latest| **latest == RunNanos::MAX).count();
+        findings.count_checked("I7", group.commands.len().saturating_sub(unchecked));
+        // For every n, the last n commands must come from n distinct attempts. So at least n attempts must still have
+        // been within their deadline when the first of those commands was proposed.
         let late = (1..).zip(group.commands.iter().rev()).find(|(needed, position)| {
             let in_time = latest.iter().filter(|latest| **latest >= earliest[**position].at);
             in_time.count() < *needed
         });
         if let Some((_, position)) = late {
-            report_late_attempt(case, group, *position, earliest[*position], findings);
+            report_late_attempt(input, group, *position, earliest[*position], findings);
         }
     }
 }
 
-/// A time before which a command can't have been proposed.
+/// A lower bound on the time a command was proposed.
 #[derive(Clone, Copy, Default)]
 struct EarliestProposal {
     at: RunNanos,
-    /// The call that was sent at that time, and whose command isn't later in the log.
+    /// The call that establishes the bound: it was sent at `at`, and its command is at or before this log position.
     call: Option<usize>,
 }
 
-/// Returns the earliest proposal at each position.
-fn earliest_proposals(case: &Case<'_>) -> Vec<EarliestProposal> {
-    let mut earliest = vec![EarliestProposal::default(); case.witness.end() + 1];
-    for group in case.matches.groups.values() {
+/// Returns a lower bound on the proposal time for each log position.
+fn earliest_proposals(input: &CheckInput<'_>) -> Vec<EarliestProposal> {
+    let mut earliest = vec![EarliestProposal::default(); input.replay.end() + 1];
+    for group in input.matches.groups.values() {
         let Some(first) = group.attempts.first() else { continue };
         for position in &group.commands {
-            let attempt = own_attempt(group, *position).unwrap_or(first);
+            let attempt = source_attempt(group, *position).unwrap_or(first);
             earliest[*position] = EarliestProposal {
                 at: attempt.call.sent,
                 call: Some(attempt.at),
@@ -79,50 +79,53 @@ fn earliest_proposals(case: &Case<'_>) -> Vec<EarliestProposal> {
     earliest
 }
 
-/// Returns the attempt that became this command, if its response proves it.
-fn own_attempt<'g, 'h>(group: &'g Group<'h>, position: Position) -> Option<&'g Attempt<'h>> {
-    let certain = |it: &&Attempt<'_>| it.call.request_id.is_none() && it.answered_by == [position];
-    let mut own = group.attempts.iter().filter(certain);
-    own.next().filter(|_| own.next().is_none() && !group.may_hide_retries())
+/// Returns the attempt that produced the command at `position`, if the responses identify it unambiguously.
+fn source_attempt<'g, 'h>(group: &'g Group<'h>, position: Position) -> Option<&'g Attempt<'h>> {
+    let is_source = |it: &&Attempt<'_>| it.call.request_id.is_none() && it.matching_commands == [position];
+    let mut candidates = group.attempts.iter().filter(is_source);
+    candidates
+        .next()
+        .filter(|_| candidates.next().is_none() && !group.may_hide_retries())
 }
 
-/// Returns the latest time at which an attempt may have been proposed; `None` if it wasn't.
-fn latest_proposal(case: &Case<'_>, call: &Call) -> Option<RunNanos> {
+/// Returns the latest time an attempt could legitimately have been proposed, or `None` if it definitely wasn't
+/// proposed.
+fn latest_proposal(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos> {
     #[allow(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
         reason = "a few seconds"
     )]
-    let allowed = (call.deadline_ns.min(ns(CALL_MAX)) as f64 * (1.0 + case.options.drift)) as u64;
-    let until = call.sent + allowed + ns(case.options.late_slack);
+    let allowed = (call.deadline_ns.min(ns(QUORUM_TIMEOUT)) as f64 * (1.0 + input.options.drift)) as u64;
+    let until = call.sent + allowed + ns(input.options.late_slack);
     match call.answer {
         Answer::Failed { .. } => None,
-        // A write that was answered had been proposed before.
+        // A completed write was proposed before its response arrived.
         Answer::Done { .. } | Answer::Rejected { .. } => Some(call.ended),
-        Answer::Unknown { .. } if may_be_delayed(case, call, until) => Some(RunNanos::MAX),
+        Answer::Unknown { .. } if may_be_delayed(input, call, until) => Some(RunNanos::MAX),
         Answer::Unknown { .. } => Some(until),
     }
 }
 
-/// Returns whether a fault may have delayed a request on its way to the first node, or affected a clock that measures
+/// Returns true if a fault may have delayed a request on its way to the first node, or affected a clock that measures
 /// its deadline.
-fn may_be_delayed(case: &Case<'_>, call: &Call, until: RunNanos) -> bool {
+fn may_be_delayed(input: &CheckInput<'_>, call: &Call, until: RunNanos) -> bool {
     let hits_node = |fault: &Fault| {
         let is_target = fault.nodes.is_empty() || fault.nodes.iter().any(|node| call.node.as_ref() == Some(node));
-        let delays = DELAYS_REQUESTS.iter().any(|kind| fault.kind.starts_with(kind))
+        let delays = DELAYING_FAULTS.iter().any(|kind| fault.kind.starts_with(kind))
             || fault.client_impact != ClientImpact::None;
         is_target && delays
     };
-    let mut faults = case.timeline.faults_within(call.sent, until);
-    let before = call.sent.saturating_sub(ns(CLOCK_READING_MAX));
-    let mut clocks = case.timeline.faults_within(before, until);
+    let mut faults = input.timeline.faults_within(call.sent, until);
+    let before = call.sent.saturating_sub(ns(CLOCK_READING_MAX_AGE));
+    let mut clocks = input.timeline.faults_within(before, until);
     faults.any(|fault| fault.kind.starts_with("client") || hits_node(fault))
-        || clocks.any(|fault| CLOCKS.contains(&fault.kind.as_str()))
+        || clocks.any(|fault| CLOCK_FAULTS.contains(&fault.kind.as_str()))
 }
 
 fn report_late_attempt(
-    case: &Case<'_>,
+    input: &CheckInput<'_>,
     group: &Group<'_>,
     position: Position,
     earliest: EarliestProposal,
@@ -133,7 +136,7 @@ fn report_late_attempt(
         time(earliest.at)
     ));
     let attempts = group.attempts.iter().take(4).map(|it| it.call);
-    let proof = earliest.call.map(|call| &case.history.calls[call]);
+    let proof = earliest.call.map(|call| &input.history.calls[call]);
     let description = attempts.chain(proof).fold(description, Description::call);
     let description = group.attempts.iter().fold(description, |description, it| {
         description.line(format!(
@@ -142,5 +145,5 @@ fn report_late_attempt(
             time(it.call.deadline_ns)
         ))
     });
-    findings.add_violation("I7", description.event(case.witness, position));
+    findings.add_violation("I7", description.event(input.replay, position));
 }

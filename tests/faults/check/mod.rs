@@ -1,25 +1,24 @@
 //! Checks recorded histories: each checker verifies one invariant.
 //!
-//! A checker compares what clients recorded with the committed log of the nodes. A violation always contradicts a
-//! promise of Roster, whatever retries, pauses, delays and unknown outcomes the run contained. Where a history leaves
-//! several explanations open, the checker chooses the one in which the cluster behaved correctly. Each module names
-//! what its checkers can't detect.
+//! The checkers compare what clients observed with the nodes' committed log. They are conservative: retries, pauses,
+//! delays and unknown outcomes must never cause a false positive, so an ambiguous history is resolved in the cluster's
+//! favour. Each module documents what it can't detect.
 //!
 //! | module | invariants |
 //! |---|---|
 //! | `order` | I3, I4b, I4c, I6, L3, R1, W9: one sweep through time, which finds each response's position in the log |
 //! | `writes` | I2, D1, N2: the responses to writes |
 //! | `late` | I7: attempts that are proposed after their deadline |
-//! | `reads`, `overviews` | I4a, I6, and N1, N3, L4, L5 where a wrong record shows their violation |
+//! | `reads`, `overviews` | I4a, I6; also N1, N3, L4, L5 when a read returns a record that violates them |
 //! | `watch`, `liveness` | W1 to W8, W10, W12, W13; W11 |
 //! | `leases` | L1, L2, L6 |
 //! | `fencing` | N1, N3 in the log itself |
 //! | `nodes` | R1, R2, R3, D2 |
 //! | `availability` | A1, A2, A3 |
-//! | `coverage` | whether enough happened in the run to prove anything |
+//! | `coverage` | the run exercised enough to be meaningful |
 //! | `wgl` | I5: a second check of linearizability, which uses neither revisions nor the order of the log |
 //!
-//! The [replay of the log](crate::witness) checks I1 and the log itself.
+//! The [log replay](crate::replay) checks I1 and the internal consistency of the log.
 
 mod availability;
 mod command;
@@ -54,10 +53,10 @@ use order::Order;
 use report::Findings;
 use timeline::Timeline;
 
-/// The input of the checkers.
-struct Case<'a> {
+/// The input shared by all checkers.
+struct CheckInput<'a> {
     history: &'a History,
-    witness: &'a LogReplay,
+    replay: &'a LogReplay,
     matches: &'a Matches<'a>,
     options: &'a CheckOptions,
     order: &'a Order,
@@ -69,47 +68,47 @@ struct Case<'a> {
 pub fn check(history: &History, options: &CheckOptions) -> Report {
     let mut findings = Findings::new(history);
     let replay = LogReplay::of(history, ReplayOptions::default());
-    if replay.log_records == 0 {
-        let story = Description::new("the history contains no log of any node to check it against");
-        findings.add_violation("I1", story);
+    if replay.log_entries == 0 {
+        let description = Description::new("can't check the history: it contains no node logs");
+        findings.add_violation("I1", description);
         return findings.report(Coverage::default());
     }
-    findings.count_checked("I1", replay.log_records);
-    for flaw in &replay.flaws {
-        findings.add_violation(flaw.checker, Description::new(flaw.description.clone()));
+    findings.count_checked("I1", replay.log_entries);
+    for violation in &replay.violations {
+        findings.add_violation(violation.checker, Description::new(violation.description.clone()));
     }
     if !replay.is_complete {
-        findings.note("log records are missing, so nothing else was checked".to_owned());
+        findings.note("log entries are missing, so nothing else was checked".to_owned());
         return findings.report(Coverage::default());
     }
     let matches = Matches::of(history, &replay);
     let timeline = Timeline::of(history, options);
     let order = order::check(history, &replay, &matches, &mut findings);
-    let case = Case {
+    let input = CheckInput {
         history,
-        witness: &replay,
+        replay: &replay,
         matches: &matches,
         options,
         order: &order,
         timeline: &timeline,
     };
-    writes::check(&case, &mut findings);
-    late::check(&case, &mut findings);
-    reads::check(&case, &mut findings);
-    watch::check(&case, &mut findings);
-    liveness::check(&case, &mut findings);
-    leases::check(&case, &mut findings);
-    fencing::check(&case, &mut findings);
-    nodes::check(&case, &mut findings);
-    availability::check(&case, &mut findings);
-    wgl::check(&case, &mut findings);
-    let coverage = Coverage::of(&case);
+    writes::check(&input, &mut findings);
+    late::check(&input, &mut findings);
+    reads::check(&input, &mut findings);
+    watch::check(&input, &mut findings);
+    liveness::check(&input, &mut findings);
+    leases::check(&input, &mut findings);
+    fencing::check(&input, &mut findings);
+    nodes::check(&input, &mut findings);
+    availability::check(&input, &mut findings);
+    wgl::check(&input, &mut findings);
+    let coverage = Coverage::of(&input);
     coverage.check(&options.coverage, &mut findings);
     for note in &replay.notes {
         findings.note(note.clone());
     }
-    if history.cut_short {
-        findings.note("the history was cut short: it lacks the calls that were in progress at its end".to_owned());
+    if history.truncated {
+        findings.note("the history is truncated: calls that were still in flight are missing".to_owned());
     }
     findings.report(coverage)
 }

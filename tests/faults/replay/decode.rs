@@ -1,4 +1,4 @@
-//! Converts log records of a history to entries of the registry, and commands to the requests that caused them.
+//! Decodes the log entries in a history, and converts commands back to client requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +14,10 @@ use roster::{
 
 use crate::history::{self, MARK, Mark, Request};
 
-/// Decodes an entry, whether the history contains its encoded form or its requests.
+/// Decodes an entry from either its protobuf or its hand-written form.
 ///
 /// # Errors
-/// A description of what is invalid.
+/// The entry is malformed.
 pub fn entry(entry: &history::Entry) -> Result<Entry, String> {
     if let Some(encoded) = &entry.encoded {
         let bytes = from_hex(encoded).ok_or("invalid hex")?;
@@ -56,8 +56,7 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
     bytes.map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
 }
 
-/// Converts a request of a hand-written history to a command, with default values for everything that the request
-/// doesn't contain.
+/// Converts a request from a hand-written history to a command, filling in defaults for the missing fields.
 fn command(request: &Request) -> Result<Command, String> {
     Ok(match request {
         Request::Register {
@@ -95,7 +94,7 @@ fn command(request: &Request) -> Result<Command, String> {
             version: None,
             add_tags: BTreeSet::new(),
             remove_tags: BTreeSet::new(),
-            set_metadata: marked(mark),
+            set_metadata: metadata_with_mark(mark),
             remove_metadata: BTreeSet::new(),
             expected_mod_revision: expected.map(revision),
             incarnation: Incarnation(incarnation.unsigned_abs()),
@@ -127,7 +126,7 @@ fn revision(revision: i64) -> Revision {
     Revision(revision.unsigned_abs())
 }
 
-fn marked(mark: &str) -> BTreeMap<String, String> {
+fn metadata_with_mark(mark: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(MARK.to_owned(), mark.to_owned())])
 }
 
@@ -155,7 +154,7 @@ fn spec(key: &str, incarnation: i64, mark: &str) -> Result<InstanceSpec, String>
         zone: Default::default(),
         version: Default::default(),
         tags: Tags::default(),
-        metadata: marked(mark).into_iter().collect(),
+        metadata: metadata_with_mark(mark).into_iter().collect(),
         status: Status::Up,
         incarnation: Incarnation(incarnation.unsigned_abs()),
     })
@@ -166,15 +165,16 @@ fn parse_key(text: &str) -> Result<InstanceKey, String> {
     let [namespace, service, id] = parts[..] else {
         return Err(format!("invalid key {text:?}: expected namespace/service/id"));
     };
-    let wrong = |error: roster::model::NameError| format!("{text:?}: {error}");
+    let describe_error = |error: roster::model::NameError| format!("{text:?}: {error}");
     Ok(InstanceKey::new(
-        Namespace::parse(namespace).map_err(wrong)?,
-        ServiceName::parse(service).map_err(wrong)?,
-        InstanceId::parse(id).map_err(wrong)?,
+        Namespace::parse(namespace).map_err(describe_error)?,
+        ServiceName::parse(service).map_err(describe_error)?,
+        InstanceId::parse(id).map_err(describe_error)?,
     ))
 }
 
-/// Returns the client's request that became this command; `None` for settings, which no recorded client changes.
+/// Converts a command back to the client's request. Returns `None` for format and settings changes, which test clients
+/// never send.
 #[must_use]
 pub fn command_to_request(command: &Command) -> Option<Request> {
     let mark = |spec: &InstanceSpec| -> Mark { spec.metadata.get(MARK).map(Text::to_string).unwrap_or_default() };

@@ -4,35 +4,35 @@ use std::collections::BTreeMap;
 
 use super::Position;
 
-/// The reason for the end of a lease.
+/// The reason a lease ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseEnd {
     /// The lease wasn't renewed in time.
     Expired,
     /// A client revoked the lease.
     Revoked,
-    /// An instance's own lease ended because the instance was removed, moved to another lease or became permanent.
+    /// A dedicated lease ended because its instance was removed, moved to another lease or became permanent.
     Released,
 }
 
 /// The history of one lease.
 #[derive(Clone, Debug)]
 pub struct Lease {
-    /// Whether it is an instance's own lease, which starts and ends with it.
+    /// True for a dedicated lease, false for a shared lease.
     pub own: bool,
-    /// The positions of the grant and of every renewal, each with the TTL in milliseconds.
+    /// The log position and TTL (in milliseconds) of the grant and of each renewal.
     pub renewals: Vec<(Position, u64)>,
-    /// The position and the reason of its end.
+    /// The log position at which the lease ended, and the reason.
     pub end: Option<(Position, LeaseEnd)>,
 }
 
 /// The history of every lease, by id.
 #[derive(Debug, Default)]
 pub struct Leases {
-    known: BTreeMap<i64, Lease>,
-    /// Leases that had ended before a repeated Grant created another one with the same id.
+    latest: BTreeMap<i64, Lease>,
+    /// Ended leases whose id was later reused by a retried Grant.
     former: Vec<(i64, Lease)>,
-    /// The positions of renewals that found no lease.
+    /// The log positions of renewals that failed with "not found", by lease id.
     refused: BTreeMap<i64, Vec<Position>>,
 }
 
@@ -43,12 +43,12 @@ impl Leases {
             renewals: vec![(at, ttl_ms)],
             end: None,
         };
-        let former = self.known.insert(id, lease);
+        let former = self.latest.insert(id, lease);
         self.former.extend(former.map(|former| (id, former)));
     }
 
     pub(super) fn renewed(&mut self, id: i64, at: Position, ttl_ms: u64) {
-        if let Some(lease) = self.known.get_mut(&id) {
+        if let Some(lease) = self.latest.get_mut(&id) {
             lease.renewals.push((at, ttl_ms));
         }
     }
@@ -57,38 +57,42 @@ impl Leases {
         self.refused.entry(id).or_default().push(at);
     }
 
-    pub(super) fn ended(&mut self, id: i64, at: Position, why: LeaseEnd) {
-        if let Some(lease) = self.known.get_mut(&id) {
-            lease.end = Some((at, why));
+    pub(super) fn ended(&mut self, id: i64, at: Position, reason: LeaseEnd) {
+        if let Some(lease) = self.latest.get_mut(&id) {
+            lease.end = Some((at, reason));
         }
     }
 
-    /// Returns the positions of renewals that found no lease with this id.
+    /// Returns the log positions at which renewing this lease failed with "not found".
     #[must_use]
     pub fn refusals(&self, id: i64) -> &[Position] {
         self.refused.get(&id).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the latest lease with this id; `None` = there never was one.
+    /// Returns the most recent lease with this id, if any.
     #[must_use]
     pub fn get(&self, id: i64) -> Option<&Lease> {
-        self.known.get(&id)
+        self.latest.get(&id)
     }
 
-    /// Returns all leases that are live at some point, by id. `had` tells whether an event had happened by then.
+    /// Returns the leases that are live after a prefix of the log, by id. `is_applied` must return true for the
+    /// positions in that prefix.
     #[must_use]
-    pub fn live(&self, had: impl Fn(Position) -> bool) -> BTreeMap<i64, &Lease> {
+    pub fn live(&self, is_applied: impl Fn(Position) -> bool) -> BTreeMap<i64, &Lease> {
         let former = self.former.iter().map(|(id, lease)| (*id, lease));
         let live = |(_, lease): &(i64, &Lease)| {
-            let began = lease.renewals.first().is_some_and(|(place, _)| had(*place));
-            began && !lease.end.is_some_and(|(place, _)| had(place))
+            let began = lease
+                .renewals
+                .first()
+                .is_some_and(|(position, _)| is_applied(*position));
+            began && !lease.end.is_some_and(|(position, _)| is_applied(position))
         };
         former.chain(self.iter()).filter(live).collect()
     }
 
-    /// Returns the latest lease of each id, in the order of the ids.
+    /// Iterates over the most recent lease for each id, in id order.
     pub fn iter(&self) -> impl Iterator<Item = (i64, &Lease)> {
-        self.known.iter().map(|(id, lease)| (*id, lease))
+        self.latest.iter().map(|(id, lease)| (*id, lease))
     }
 }
 
@@ -103,7 +107,7 @@ mod tests {
         leases.ended(7, 4, LeaseEnd::Expired);
         leases.begin(7, false, 6, 2_000);
         let ttl_at = |now: Position| {
-            let live = leases.live(|place| place <= now);
+            let live = leases.live(|position| position <= now);
             live.get(&7).map(|lease| lease.renewals[0].1)
         };
         assert_eq!([1, 2, 3].map(ttl_at), [None, Some(1_000), Some(1_000)]);

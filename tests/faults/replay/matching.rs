@@ -1,4 +1,4 @@
-//! Assigns the commands of the log to calls, by request id or by unique contents.
+//! Matches commands in the log to client calls, by request id or by their unique contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,10 @@ use roster::{
     registry::{CommandReply, Outcome, Rejection},
 };
 
-use super::{EventKind, ExpectedRecord, LogReplay, Position, rejection_name, same};
+use super::{EventKind, ExpectedRecord, LogReplay, Position, is_same_record, rejection_name};
 use crate::history::{self, Answer, Call, History, Request};
 
-/// The request id or the contents by which a command is recognized.
+/// The key used to match a command to its call.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WriteIdentity {
     /// The request id of a recorded call.
@@ -30,36 +30,37 @@ pub enum WriteIdentity {
 pub struct Attempt<'h> {
     /// The recorded call.
     pub call: &'h Call,
-    /// The index in the history's calls.
+    /// The index into `History::calls`.
     pub at: usize,
-    /// The commands that may have produced the response, which have the same revision and the same reply. An attempt
-    /// that changed nothing, because an earlier one had, received the reply of that one.
-    pub answered_by: Vec<Position>,
+    /// The commands whose revision and reply match this attempt's response. A deduplicated retry matches the original
+    /// command rather than its own.
+    pub matching_commands: Vec<Position>,
 }
 
-/// All writes with the same contents, and their commands.
+/// The attempts and commands that share a [`WriteIdentity`].
 #[derive(Clone, Debug, Default)]
 pub struct Group<'h> {
-    /// The attempts, in the order in which they were sent.
+    /// The attempts, in send order.
     pub attempts: Vec<Attempt<'h>>,
-    /// The positions of the commands, in the order of the log.
+    /// The log positions of the commands, in ascending order.
     pub commands: Vec<Position>,
 }
 
-/// All writes and all commands.
+/// The result of matching calls to commands.
 #[derive(Debug, Default)]
 pub struct Matches<'h> {
-    /// The groups by contents.
+    /// The attempts and commands of each write.
     pub groups: BTreeMap<WriteIdentity, Group<'h>>,
-    /// For each call, the first attempt with the same request id, or the call itself. A response may contain the
-    /// outcome of any attempt.
+    /// For each call, the index of the first attempt with the same request id, or its own index if it has no id.
+    /// Because of deduplication, a write may have taken effect as early as its first attempt.
     pub first_attempts: Vec<usize>,
     /// For each call, the last command with the same request id or contents; 0 = none.
     pub last_commands: Vec<Position>,
 }
 
 impl WriteIdentity {
-    /// Returns the contents of a write without a request id; `None` for anything else.
+    /// Derives an identity from the contents of a write, for use when it has no request id. Returns `None` for reads
+    /// and renewals.
     #[must_use]
     pub fn of(request: &Request) -> Option<Self> {
         Some(match request {
@@ -77,8 +78,8 @@ impl WriteIdentity {
 }
 
 impl Group<'_> {
-    /// Returns whether some attempts were made by the client library, which retries internally, so that one attempt may
-    /// become several commands. Such attempts don't name a node.
+    /// Returns true if any attempt went through the client library, i.e. has no recorded node. The library retries
+    /// internally, so one recorded attempt may produce several commands.
     #[must_use]
     pub fn may_hide_retries(&self) -> bool {
         self.attempts.iter().any(|attempt| attempt.call.node.is_none())
@@ -96,32 +97,36 @@ impl<'h> Matches<'h> {
         for (at, event) in replay.events.iter().enumerate() {
             if let EventKind::Command {
                 request, request_id, ..
-            } = &event.what
+            } = &event.kind
             {
                 let id = request_id.filter(|id| recorded.contains(id));
-                if let Some(contents) = id.map(WriteIdentity::Request).or_else(|| WriteIdentity::of(request)) {
-                    groups.entry(contents).or_default().commands.push(at + 1);
+                if let Some(identity) = id.map(WriteIdentity::Request).or_else(|| WriteIdentity::of(request)) {
+                    groups.entry(identity).or_default().commands.push(at + 1);
                 }
             }
         }
         for ((at, call), id) in history.calls.iter().enumerate().zip(&ids) {
-            if let Some(contents) = id
+            if let Some(identity) = id
                 .map(WriteIdentity::Request)
                 .or_else(|| WriteIdentity::of(&call.request))
             {
-                let group = groups.entry(contents).or_default();
-                let answers = |position: &&Position| is_answer(call, replay, **position);
-                let answered_by = group.commands.iter().filter(answers).copied().collect();
-                group.attempts.push(Attempt { call, at, answered_by });
+                let group = groups.entry(identity).or_default();
+                let is_match = |position: &&Position| response_matches(call, replay, **position);
+                let matching_commands = group.commands.iter().filter(is_match).copied().collect();
+                group.attempts.push(Attempt {
+                    call,
+                    at,
+                    matching_commands,
+                });
             }
         }
         let mut first_attempts: Vec<usize> = (0..history.calls.len()).collect();
         let mut last_commands = vec![0; history.calls.len()];
-        for (contents, group) in &mut groups {
+        for (identity, group) in &mut groups {
             group.attempts.sort_by_key(|attempt| attempt.call.sent);
             let last = group.commands.last().copied().unwrap_or(0);
             group.attempts.iter().for_each(|it| last_commands[it.at] = last);
-            if let (WriteIdentity::Request(_), Some(first)) = (contents, group.attempts.first()) {
+            if let (WriteIdentity::Request(_), Some(first)) = (identity, group.attempts.first()) {
                 group.attempts.iter().for_each(|it| first_attempts[it.at] = first.at);
             }
         }
@@ -133,11 +138,13 @@ impl<'h> Matches<'h> {
     }
 }
 
-/// Returns whether a call's response is that of the command at a position.
-fn is_answer(call: &Call, replay: &LogReplay, position: Position) -> bool {
+/// Returns true if the call's response matches the reply to the command at `position`.
+fn response_matches(call: &Call, replay: &LogReplay, position: Position) -> bool {
     let EventKind::Command {
-        reply, repeats: None, ..
-    } = &replay.event(position).what
+        reply,
+        duplicate_of: None,
+        ..
+    } = &replay.event(position).kind
     else {
         return false;
     };
@@ -153,10 +160,10 @@ fn is_answer(call: &Call, replay: &LogReplay, position: Position) -> bool {
 }
 
 fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
-    use history::Reply as Told;
+    use history::Reply as Reported;
     match (reported, &reply.result) {
         (
-            Told::Record(record),
+            Reported::Record(record),
             Ok(
                 Outcome::Registered { instance, .. }
                 | Outcome::Updated {
@@ -164,21 +171,21 @@ fn is_same_reply(reported: &history::Reply, reply: &CommandReply) -> bool {
                     ..
                 },
             ),
-        ) => same(record, &ExpectedRecord::of(instance)),
-        (Told::Batch { changed: reported }, Ok(Outcome::BatchRegistered { changed })) => reported == changed,
+        ) => is_same_record(record, &ExpectedRecord::of(instance)),
+        (Reported::Batch { changed: reported }, Ok(Outcome::BatchRegistered { changed })) => reported == changed,
         (
-            Told::Gone { existed: reported },
+            Reported::Gone { existed: reported },
             Ok(Outcome::Deregistered { existed } | Outcome::Revoked { existed, .. }),
         ) => reported == existed,
-        (Told::Lease { lease, ttl_ms }, Ok(Outcome::Granted(granted))) => {
+        (Reported::Lease { lease, ttl_ms }, Ok(Outcome::Granted(granted))) => {
             *lease == granted.lease_id.as_i64() && *ttl_ms == granted.ttl.as_ms()
         }
         _ => false,
     }
 }
 
-/// Returns whether a rejection is that of the command. `REVISION_MISMATCH` contains the record's revision, all others
-/// that of the registry.
+/// Returns true if a recorded rejection matches the command's reply. `REVISION_MISMATCH` carries the record's revision;
+/// all other rejections carry the registry's.
 fn is_same_rejection(revision: i64, reason: &str, reply: &CommandReply) -> bool {
     match &reply.result {
         Err(Rejection::RevisionMismatch { current, .. }) => {

@@ -1,4 +1,4 @@
-//! Replays the committed log, which shows what really happened, whatever clients were told.
+//! Replays the committed log to establish the ground truth that client observations are checked against.
 //!
 //! [`join`] merges the nodes' logs into one, [`decode`] decodes its entries, and [`fold`] applies them to the registry
 //! itself, to the naive model and to a separate model of leases. All three must agree. The result is a sequence of
@@ -6,6 +6,7 @@
 //! every lease ([`Leases`]). [`matching`] assigns the commands of the log to calls, by request id or contents.
 
 mod decode;
+mod dedup;
 mod fold;
 mod join;
 mod lease_model;
@@ -21,7 +22,6 @@ mod matching;
 )]
 mod naive;
 mod records;
-mod remembered;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -37,49 +37,49 @@ pub use leases::{Lease, LeaseEnd, Leases};
 pub use matching::{Attempt, Group, Matches, WriteIdentity};
 #[cfg(test)]
 pub(crate) use naive::NaiveModel;
-pub use records::{ExpectedRecord, Records, Version, matches, same, service_of};
+pub use records::{ExpectedRecord, Records, Version, is_same_record, matches, service_of};
 
 /// A position in the sequence of events: 0 = before the first event, n = just after the n-th event.
 pub type Position = usize;
 
-/// An effect of the log: the renewals of a log record, the expiry of a lease, or a command.
+/// One effect of a log entry: its batch of renewals, a lease expiry, or a command.
 #[derive(Clone, Debug)]
 pub struct Event {
     /// The log index.
     pub index: u64,
-    /// The term of the log record.
+    /// The term of the log entry.
     pub term: u64,
-    /// Lease time after the log record's stamp, in nanoseconds.
+    /// The lease time at which the entry was applied, in nanoseconds.
     pub clock_ns: u64,
     /// The registry's revision after this event.
     pub revision: i64,
-    /// The registry's revision after the whole log record. Responses to renewals contain it.
-    pub record_revision: i64,
+    /// The registry's revision after the whole log entry. This is the revision that renewal responses report.
+    pub entry_revision: i64,
     /// The kind of event.
-    pub what: EventKind,
-    /// The changes of instance records, all at `revision`.
+    pub kind: EventKind,
+    /// The changes to instance records, all at `revision`.
     pub changes: Vec<RecordChange>,
 }
 
 /// The kind of an event.
 #[derive(Clone, Debug)]
 pub enum EventKind {
-    /// The renewals of one log record, each with its lease id.
+    /// The renewals of one log entry, each with its lease id.
     Renewals(Vec<(i64, RenewalOutcome)>),
     /// The expiry of a lease.
     Expired(i64),
     /// A command.
     Command {
-        /// The client's request that became the command.
+        /// The client request that produced the command.
         request: Box<Request>,
-        /// A digest of the fields that it sets (see `request_digest`).
+        /// A digest of the fields that the command sets (see `request_digest`).
         request_digest: u64,
         /// The reply for the caller.
         reply: Box<CommandReply>,
         /// The call's request id.
         request_id: Option<RequestId>,
-        /// The position of an earlier attempt of the same call, if its outcome should still be remembered.
-        repeats: Option<Position>,
+        /// The position of the original command, if this is a retry that should be deduplicated.
+        duplicate_of: Option<Position>,
     },
 }
 
@@ -96,12 +96,12 @@ pub struct RecordChange {
     pub reason: Option<RemoveReason>,
 }
 
-/// A contradiction within the log itself.
+/// An inconsistency within the log itself.
 #[derive(Clone, Debug)]
-pub struct Flaw {
+pub struct LogViolation {
     /// The name of the violated invariant.
     pub checker: &'static str,
-    /// A description of the contradiction, with its place in the log.
+    /// A description of the inconsistency and where in the log it occurs.
     pub description: String,
 }
 
@@ -114,27 +114,27 @@ pub struct LogReplay {
     pub records: Records,
     /// The history of every lease.
     pub leases: Leases,
-    /// The registry's content hash, in hex, at every log index at which some node reported its own.
+    /// The expected content hash, in hex, for every log index at which a node reported a hash.
     pub hashes: BTreeMap<u64, String>,
-    /// Whether the log is complete, from its beginning to the last record.
+    /// True if no entries are missing from the start or the middle of the log.
     pub is_complete: bool,
-    /// The number of log records.
-    pub log_records: usize,
+    /// The number of log entries.
+    pub log_entries: usize,
     /// The first log index of each term, as (index, term) in ascending order.
     pub terms: Vec<(u64, u64)>,
     /// The first position at which the revision is at least `r`, for each `r`.
-    first: Vec<Position>,
+    first_positions: Vec<Position>,
     /// Notes about checks that couldn't be completed.
     pub notes: Vec<String>,
-    /// Contradictions within the log.
-    pub flaws: Vec<Flaw>,
+    /// Inconsistencies within the log.
+    pub violations: Vec<LogViolation>,
 }
 
 /// The limits of the replay.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayOptions {
-    /// The maximum number of records that the naive model examines. It examines all of them for each command. At the
-    /// limit, it stops and adds a note.
+    /// The naive model's budget, in records scanned. The model scans every record for each command, so once the budget
+    /// runs out, the replay continues without it and adds a note.
     pub naive_steps_max: u64,
 }
 
@@ -151,14 +151,14 @@ impl LogReplay {
     #[must_use]
     pub fn of(history: &History, options: ReplayOptions) -> Self {
         let mut replay = Self::default();
-        let (log, is_complete) = join::join(&history.logs, &mut replay.flaws);
+        let (log, is_complete) = join::join(&history.logs, &mut replay.violations);
         replay.is_complete = is_complete;
-        let asked = history
+        let hash_indexes = history
             .hashes
             .iter()
             .map(|hash: &NodeHash| hash.applied_index)
             .collect();
-        fold::fold(&log, &asked, options, &mut replay);
+        fold::fold(&log, &hash_indexes, options, &mut replay);
         replay
     }
 
@@ -174,15 +174,15 @@ impl LogReplay {
         self.events.len()
     }
 
-    /// Returns the first position at which the registry has reached a revision; `None` if it never did, or if the
+    /// Returns the first position at which the registry has reached a revision, or `None` if it never did, or if the
     /// revision is invalid.
     #[must_use]
     pub fn first_at(&self, revision: i64) -> Option<Position> {
         let at = usize::try_from(revision).ok()?;
-        self.first.get(at).copied()
+        self.first_positions.get(at).copied()
     }
 
-    /// Returns the last position at which the registry hasn't gone beyond a revision.
+    /// Returns the last position whose revision is at most `revision`.
     #[must_use]
     pub fn last_at(&self, revision: i64) -> Position {
         let next = self.first_at(revision.saturating_add(1).max(0));
@@ -196,7 +196,7 @@ impl LogReplay {
         before.map_or(0, |event| event.revision)
     }
 
-    /// Returns the event that leads to a position.
+    /// Returns the event at `position`, counting from 1.
     ///
     /// # Panics
     /// At position 0, which is before the first event.
@@ -213,21 +213,18 @@ impl LogReplay {
     }
 
     fn push(&mut self, event: Event) {
-        if self.first.is_empty() {
-            self.first.push(0);
+        if self.first_positions.is_empty() {
+            self.first_positions.push(0);
         }
         self.events.push(event);
         let (position, revision) = (self.end(), self.last_revision());
-        while i64::try_from(self.first.len()).is_ok_and(|next| next <= revision) {
-            self.first.push(position);
+        while i64::try_from(self.first_positions.len()).is_ok_and(|next| next <= revision) {
+            self.first_positions.push(position);
         }
     }
 
-    fn flaw(&mut self, checker: &'static str, story: String) {
-        self.flaws.push(Flaw {
-            checker,
-            description: story,
-        });
+    fn add_violation(&mut self, checker: &'static str, description: String) {
+        self.violations.push(LogViolation { checker, description });
     }
 }
 
@@ -246,7 +243,7 @@ pub fn rejection_name(rejection: &Rejection) -> &'static str {
     }
 }
 
-/// Returns the API's name for the reason of a removal.
+/// Returns the API's name for a removal reason.
 #[must_use]
 pub fn reason_name(reason: RemoveReason) -> &'static str {
     match reason {

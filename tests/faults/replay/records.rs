@@ -1,4 +1,4 @@
-//! Stores the versions of every record, from which the state at any revision can be derived without a copy for each.
+//! A multi-version store of all records, which can be queried at any revision.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -26,9 +26,9 @@ pub struct ExpectedRecord {
 pub struct Version {
     /// The revision that created this version.
     pub revision: i64,
-    /// The record; `None` = it doesn't exist.
-    pub shown: Option<Arc<ExpectedRecord>>,
-    /// The reason for its removal.
+    /// The record, or `None` if this revision removed it.
+    pub stored: Option<Arc<ExpectedRecord>>,
+    /// The removal reason, if the record was removed.
     pub reason: Option<RemoveReason>,
 }
 
@@ -50,7 +50,7 @@ struct Service {
 }
 
 impl ExpectedRecord {
-    /// Converts a record of the registry.
+    /// Builds the expected record for an instance in the registry.
     #[must_use]
     pub fn of(instance: &Arc<Instance>) -> Arc<Self> {
         let spec = &instance.spec;
@@ -95,30 +95,29 @@ impl Records {
         after.checked_sub(1).map(|at| &versions[at])
     }
 
-    /// Returns a record at a revision, if it exists there.
+    /// Returns the record as of `revision`, if it existed then.
     #[must_use]
     pub fn at(&self, key: &str, revision: i64) -> Option<&Arc<ExpectedRecord>> {
-        self.version_at(key, revision)?.shown.as_ref()
+        self.version_at(key, revision)?.stored.as_ref()
     }
 
-    /// Returns the version that exactly this revision created.
+    /// Returns the version created by `revision`, or `None` if that revision didn't change the record.
     #[must_use]
     pub fn changed_at(&self, key: &str, revision: i64) -> Option<&Version> {
         self.version_at(key, revision)
             .filter(|version| version.revision == revision)
     }
 
-    /// Returns the keys that changed after one revision and up to another, each with the revision of its last change,
-    /// in the order of revision and key. This includes all records of the selector's services, whether or not the
-    /// selector matches them.
+    /// Returns the keys that changed in `(after, through]` as sorted pairs of (last revision, key). Only filters by the
+    /// selector's services, ignoring its other conditions.
     #[must_use]
     pub fn changed_between(&self, selector: &Selector, after: i64, through: i64) -> Vec<(i64, &Key)> {
         let mut changed = Vec::new();
         for service in self.services_of(selector) {
             let from = service.changes.partition_point(|(revision, _)| *revision <= after);
             let to = service.changes.partition_point(|(revision, _)| *revision <= through);
-            let span = service.changes.get(from..to).unwrap_or_default();
-            if span.len() > service.keys.len() {
+            let in_range = service.changes.get(from..to).unwrap_or_default();
+            if in_range.len() > service.keys.len() {
                 let last = |key: &'_ Key| self.version_at(key, through).map(|version| version.revision);
                 let last = service.keys.iter().map(|key| (last(key).unwrap_or(0), key));
                 changed.extend(last.filter(|(revision, _)| *revision > after));
@@ -127,8 +126,8 @@ impl Records {
                     let last = self.version_at(key, through);
                     last.is_some_and(|version| version.revision == revision)
                 };
-                let span = span.iter().filter(|(revision, key)| is_last(*revision, key));
-                changed.extend(span.map(|(revision, key)| (*revision, key)));
+                let in_range = in_range.iter().filter(|(revision, key)| is_last(*revision, key));
+                changed.extend(in_range.map(|(revision, key)| (*revision, key)));
             }
         }
         changed.sort_unstable();
@@ -157,7 +156,7 @@ pub fn service_of(key: &str) -> &str {
     key.rsplit_once('/').map_or(key, |(service, _)| service)
 }
 
-/// Returns whether a selector includes the key's service.
+/// Returns true if a selector includes the key's service.
 fn covers(selector: &Selector, key: &str) -> bool {
     let Some(service) = service_of(key).strip_prefix("default/") else {
         return false;
@@ -170,24 +169,24 @@ fn covers(selector: &Selector, key: &str) -> bool {
             .is_none_or(|prefix| service.starts_with(prefix))
 }
 
-/// Returns whether a selector matches a record.
+/// Returns true if a selector matches a record.
 #[must_use]
-pub fn matches(selector: &Selector, shown: &ExpectedRecord) -> bool {
-    let spec = &shown.instance.spec;
-    covers(selector, &shown.record.key)
+pub fn matches(selector: &Selector, stored: &ExpectedRecord) -> bool {
+    let spec = &stored.instance.spec;
+    covers(selector, &stored.record.key)
         && (!selector.serving || (spec.status == Status::Up && spec.weight > 0))
         && selector.tag.as_ref().is_none_or(|tag| spec.tags.contains(&tag.into()))
 }
 
-/// Returns whether a client received this record. A digest of 0 isn't compared.
+/// Returns true if the record that a client received equals the expected record. A digest of 0 is ignored.
 #[must_use]
-pub fn same(seen: &Record, shown: &ExpectedRecord) -> bool {
-    let record = &shown.record;
-    (seen.digest == 0 || seen.digest == record.digest)
-        && seen.key == record.key
-        && seen.incarnation == record.incarnation
-        && seen.lease == record.lease
-        && seen.mark == record.mark
-        && seen.create_revision == record.create_revision
-        && seen.mod_revision == record.mod_revision
+pub fn is_same_record(received: &Record, stored: &ExpectedRecord) -> bool {
+    let record = &stored.record;
+    (received.digest == 0 || received.digest == record.digest)
+        && received.key == record.key
+        && received.incarnation == record.incarnation
+        && received.lease == record.lease
+        && received.mark == record.mark
+        && received.create_revision == record.create_revision
+        && received.mod_revision == record.mod_revision
 }

@@ -1,4 +1,4 @@
-//! A client that reads records and updates them: with the revision that it read, without one, or with an old one.
+//! A client that does read-modify-write updates, with a current, outdated or absent expected revision.
 
 use rand::{Rng as _, seq::IndexedRandom as _};
 
@@ -8,22 +8,22 @@ use super::{
 };
 use crate::history::{Answer, Key, Record, Reply, Request, Selector};
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
-    let mut known: Vec<Key> = Vec::new();
+    let mut known_keys: Vec<Key> = Vec::new();
     while session.is_running() {
-        if known.is_empty() || session.rng.random_bool(0.05) {
-            known = keys(&mut session).await;
+        if known_keys.is_empty() || session.rng.random_bool(0.05) {
+            known_keys = keys(&mut session).await;
         }
         let shared = content::contended_key(&mut session.rng, &session.options);
-        let key = match known.choose(&mut session.rng) {
+        let key = match known_keys.choose(&mut session.rng) {
             Some(key) if session.rng.random_bool(0.6) => key.clone(),
             _ => shared,
         };
         if session.rng.random_bool(0.1) {
-            // This client hasn't read the record, which may not exist.
+            // A blind update: the record may not even exist.
             let mut update = session.update(&key, 0, None);
-            session.call_until_settled(&mut update, 1).await;
+            session.call_with_retries(&mut update, 1).await;
         } else {
             edit(&mut session, key).await;
         }
@@ -31,7 +31,7 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Returns the keys of one service.
+/// Lists the keys of a random service.
 async fn keys(session: &mut Session) -> Vec<Key> {
     let services = vec![content::random_service(&mut session.rng, &session.options)];
     let mut list = session.call(Request::List {
@@ -43,7 +43,7 @@ async fn keys(session: &mut Session) -> Vec<Key> {
         max_age_ns: None,
         min_revision: 0,
     });
-    match session.call_until_settled(&mut list, 2).await {
+    match session.call_with_retries(&mut list, 2).await {
         Answer::Done {
             reply: Reply::Read { records, .. },
             ..
@@ -69,13 +69,13 @@ async fn edit(session: &mut Session, key: Key) {
     }
     let changed = write(session, &record).await;
     if changed && session.rng.random_bool(0.3) {
-        // Expect the revision from before this client's own update.
-        let mut late = session.update(&key, record.incarnation, Some(record.mod_revision));
-        session.call_until_settled(&mut late, 1).await;
+        // Reuse the now outdated revision, to provoke a mismatch.
+        let mut stale_update = session.update(&key, record.incarnation, Some(record.mod_revision));
+        session.call_with_retries(&mut stale_update, 1).await;
     }
 }
 
-/// Updates the record. Returns whether that succeeded.
+/// Updates the record. Returns true on success.
 async fn write(session: &mut Session, record: &Record) -> bool {
     let (incarnation, expected) = match session.rng.random_range(0..10) {
         0..5 => (record.incarnation, Some(record.mod_revision)),
@@ -87,5 +87,5 @@ async fn write(session: &mut Session, record: &Record) -> bool {
         _ => (record.incarnation, Some(record.create_revision)),
     };
     let mut update = session.update(&record.key, incarnation, expected);
-    matches!(session.call_until_settled(&mut update, 1).await, Answer::Done { .. })
+    matches!(session.call_with_retries(&mut update, 1).await, Answer::Done { .. })
 }

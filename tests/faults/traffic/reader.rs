@@ -1,4 +1,4 @@
-//! A client that only reads: records, lists and overviews, linearizable and stale, from all nodes.
+//! A read-only client that sends linearizable and stale gets, lists and overviews to all nodes.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use rand::{Rng as _, seq::IndexedRandom as _};
 use super::{content, session::Session};
 use crate::history::{Answer, Overview, Reply, Request, Row};
 
-/// The proportion of overviews among the reads.
-const OVERVIEWS: f64 = 0.2;
-/// The number of lease ids that it remembers. Some of these leases have ended when it reads them.
-const LEASES_KNOWN: usize = 200;
+/// The fraction of reads that are overviews.
+const OVERVIEW_FRACTION: f64 = 0.2;
+/// The number of recently seen lease ids to keep for lookups. Some of the leases will have ended by then.
+const RECENT_LEASES_MAX: usize = 200;
 
-/// Runs until it is stopped.
+/// Runs the client until it is stopped.
 pub(super) async fn run(mut session: Session) {
     let mut leases = Vec::new();
     while session.is_running() {
@@ -32,14 +32,14 @@ struct Freshness {
 }
 
 impl Freshness {
-    fn by_chance(session: &mut Session) -> Self {
+    fn random(session: &mut Session) -> Self {
         let stale = session.rng.random_bool(0.35);
         let max_age_ns = (stale && session.rng.random_bool(0.6)).then(|| {
             let age = session.rng.random_range(Duration::ZERO..Duration::from_secs(2));
             u64::try_from(age.as_nanos()).unwrap_or(u64::MAX)
         });
         let min_revision = match session.rng.random_range(0..20) {
-            // Require what this client has already seen at any node.
+            // Monotonic read: require the highest revision that this client has seen on any node.
             0..6 => session.last_revision,
             // Require a later revision, which may or may not appear in time.
             6 => session.last_revision + session.rng.random_range(1..20),
@@ -53,14 +53,14 @@ impl Freshness {
     }
 }
 
-/// Makes one read. `leases` contains the lease ids that were last received.
+/// Performs one random read. `leases` holds the most recently seen lease ids.
 async fn read(session: &mut Session, leases: &mut Vec<i64>) {
     let Freshness {
         stale,
         max_age_ns,
         min_revision,
-    } = Freshness::by_chance(session);
-    let request = if session.rng.random_bool(OVERVIEWS) {
+    } = Freshness::random(session);
+    let request = if session.rng.random_bool(OVERVIEW_FRACTION) {
         Request::Overview {
             of: overview(session, leases),
             stale,
@@ -83,7 +83,7 @@ async fn read(session: &mut Session, leases: &mut Vec<i64>) {
         }
     };
     let mut call = session.call(request);
-    // Use small pages, so that a list needs several while other clients write.
+    // Use small pages, so that pagination races with other clients' writes.
     call.page_size = session.rng.random_range(0..3) * session.rng.random_range(1..8);
     if let Answer::Done {
         reply: Reply::Read { rows, .. },
@@ -91,12 +91,12 @@ async fn read(session: &mut Session, leases: &mut Vec<i64>) {
     } = session.attempt(&mut call).await
         && rows.len() > 1
     {
-        let shown = rows.iter().filter_map(|row| match row {
+        let lease_ids = rows.iter().filter_map(|row| match row {
             Row::Lease { lease, .. } => Some(*lease),
             _ => None,
         });
-        leases.extend(shown);
-        leases.drain(..leases.len().saturating_sub(LEASES_KNOWN));
+        leases.extend(lease_ids);
+        leases.drain(..leases.len().saturating_sub(RECENT_LEASES_MAX));
     }
 }
 

@@ -1,5 +1,5 @@
-//! Runs every kind of client against a real cluster for some seconds and restarts one node. Every kind of request,
-//! response and step must occur, because otherwise some checkers would have nothing to check.
+//! Runs every kind of client against a real cluster for a few seconds, restarting one node along the way. The traffic
+//! must include every kind of request, response and watch step, or some checkers would pass vacuously.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,13 +21,13 @@ use crate::{
 
 /// The minimum time that the clients run before a node is killed, and again afterwards.
 const RUN_MIN: Duration = Duration::from_secs(6);
-/// The maximum time until everything has occurred, on a busy machine.
+/// The timeout for all expected calls to occur. It is generous, to allow for busy machines.
 const OCCURRENCE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The requests and results that must occur.
-const CALLS: [&str; 27] = [
+const EXPECTED_CALLS: [&str; 27] = [
     "register: done record",
     "register: rejected FENCED",
-    "register: again",
+    "register: retried",
     "register expected: rejected REVISION_MISMATCH",
     "batch: done changed true",
     "update: done record",
@@ -53,8 +53,8 @@ const CALLS: [&str; 27] = [
     "services: done records",
     "namespaces: done records",
 ];
-/// Events that must occur in watches, which are recorded only when they end.
-const WATCHES: [&str; 11] = [
+/// The watch events that must occur. Unlike calls, they can't be polled for: a watch is only recorded once it ends.
+const EXPECTED_WATCH_EVENTS: [&str; 11] = [
     "watch from snapshot",
     "watch from after",
     "watch from now",
@@ -111,7 +111,9 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     }));
     tokio::time::sleep(RUN_MIN / 2).await;
     let until = Instant::now() + OCCURRENCE_TIMEOUT;
-    while Instant::now() < until && !recorder.with_history(|history| missing(&occurred(history), &CALLS).is_empty()) {
+    while Instant::now() < until
+        && !recorder.with_history(|history| missing(&event_counts(history), &EXPECTED_CALLS).is_empty())
+    {
         tokio::time::sleep(RUN_MIN / 8).await;
     }
     stop.cancel();
@@ -123,10 +125,10 @@ async fn run(cluster: &mut Cluster, seed: u64) -> History {
     recorder.finish().unwrap()
 }
 
-/// Returns what never occurred.
-fn missing<'a>(occurred: &BTreeMap<String, usize>, wanted: &[&'a str]) -> Vec<&'a str> {
-    let never = wanted.iter().filter(|&&name| !occurred.contains_key(name));
-    never.copied().collect()
+/// Returns the expected events that never occurred.
+fn missing<'a>(event_counts: &BTreeMap<String, usize>, expected: &[&'a str]) -> Vec<&'a str> {
+    let absent = expected.iter().filter(|&&name| !event_counts.contains_key(name));
+    absent.copied().collect()
 }
 
 /// Kills the nodes and records their committed logs, so that the history can be checked.
@@ -135,17 +137,17 @@ async fn record_logs(cluster: &mut Cluster, recorder: &Recorder) {
     let through = status.applied_index.unsigned_abs();
     cluster.nodes.iter_mut().for_each(Node::kill);
     for node in &cluster.nodes {
-        for record in committed_log::read_committed_log(&node.name, &node.data_dir, 0, through)
+        for entry in committed_log::read_committed_log(&node.name, &node.data_dir, 0, through)
             .unwrap()
             .records
         {
-            recorder.record(Event::Log(record));
+            recorder.record(Event::Log(entry));
         }
     }
 }
 
-/// Returns how often everything occurred, by name.
-fn occurred(history: &History) -> BTreeMap<String, usize> {
+/// Counts the events in a history by name.
+fn event_counts(history: &History) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     let mut count = |name: String| *counts.entry(name).or_insert(0) += 1;
     for call in &history.calls {
@@ -158,7 +160,7 @@ fn occurred(history: &History) -> BTreeMap<String, usize> {
         };
         count(format!("{request}: {answer}"));
         if call.attempt > 0 {
-            count(format!("{request}: again"));
+            count(format!("{request}: retried"));
         }
     }
     for watch in &history.watches {
@@ -218,10 +220,10 @@ fn details(reply: &Reply) -> String {
         Reply::Gone { existed } => format!("existed {existed}"),
         Reply::Lease { .. } => "lease".into(),
         Reply::Renewed(results) => {
-            let worst = |outcome| results.iter().any(|result| result.outcome == outcome);
+            let has_outcome = |outcome| results.iter().any(|result| result.outcome == outcome);
             match () {
-                () if worst(RenewOutcome::Unconfirmed) => "some unconfirmed".into(),
-                () if worst(RenewOutcome::NotFound) => "some not found".into(),
+                () if has_outcome(RenewOutcome::Unconfirmed) => "some unconfirmed".into(),
+                () if has_outcome(RenewOutcome::NotFound) => "some not found".into(),
                 () => "renewed".into(),
             }
         }
@@ -234,11 +236,11 @@ fn first_word(reason: &str) -> &str {
     reason.split(':').next().unwrap_or(reason)
 }
 
-/// Verifies that calls without a request id can be told apart by their marks, incarnations and leases, so no two may
-/// share one. Only a Register that is repeated to renew its lease keeps its mark.
-fn assert_recognisable(history: &History) {
+/// Asserts that calls can be identified without a request id: marks are unique, and each incarnation is deregistered by
+/// only one call. The exception is a Register resent to renew its lease, which keeps its mark.
+fn assert_calls_identifiable(history: &History) {
     let mut marks: BTreeMap<&str, &Request> = BTreeMap::new();
-    let mut ends: BTreeMap<(&str, i64), u64> = BTreeMap::new();
+    let mut deregistrations: BTreeMap<(&str, i64), u64> = BTreeMap::new();
     let mut attempts: BTreeSet<(u64, u32)> = BTreeSet::new();
     for Call {
         id,
@@ -263,7 +265,7 @@ fn assert_recognisable(history: &History) {
                 );
             }
             Request::Deregister { key, incarnation, .. } => {
-                let before = ends.insert((key, *incarnation), *id).unwrap_or(*id);
+                let before = deregistrations.insert((key, *incarnation), *id).unwrap_or(*id);
                 assert_eq!(before, *id, "two calls deregister {key} {incarnation}");
             }
             _ => {}
@@ -281,15 +283,15 @@ async fn traffic_gives_every_checker_work() {
     let mut cluster = Cluster::start(3).await;
     cluster.check_logs = false;
     let history = run(&mut cluster, seed).await;
-    let counts = occurred(&history);
+    let counts = event_counts(&history);
     for (name, count) in &counts {
         println!("{count:7} {name}");
     }
     if let Some(path) = std::env::var_os("HISTORY") {
         history.write(Path::new(&path)).unwrap();
     }
-    assert_recognisable(&history);
-    let missing = missing(&counts, &[&CALLS[..], &WATCHES[..]].concat());
+    assert_calls_identifiable(&history);
+    let missing = missing(&counts, &[&EXPECTED_CALLS[..], &EXPECTED_WATCH_EVENTS[..]].concat());
     assert!(missing.is_empty(), "never occurred: {missing:?}");
     let unknown = history
         .calls
@@ -304,7 +306,7 @@ async fn traffic_gives_every_checker_work() {
         "the client library never reported an instance as held"
     );
     let options = CheckOptions {
-        // After one kill on a busy machine, the success rate of a few seconds proves nothing.
+        // The run is too short for a meaningful success rate, given the kill and a possibly busy machine.
         success_min: None,
         ..CheckOptions::default()
     };
