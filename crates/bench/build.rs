@@ -1,8 +1,8 @@
-//! Generates a client of the API that skips decoding records, so that benchmarks measure the nodes.
+//! Generates an API client that skips decoding records, so that the load generator isn't the bottleneck.
 
 use std::error::Error;
 
-/// The responses that have a type in `roster_api::raw` and that the workloads receive.
+/// The response types to replace with their undecoded counterparts from `roster_api::raw`.
 const RAW_RESPONSES: [&str; 4] = ["RegisterResponse", "ListResponse", "RenewResponse", "WatchResponse"];
 
 fn main() -> Result<(), Box<dyn Error>> {

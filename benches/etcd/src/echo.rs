@@ -1,7 +1,7 @@
-//! Measures gRPC calls to a server that does nothing, in a process of its own.
+//! Measures gRPC overhead against a no-op server in a separate process.
 //!
-//! The server has tonic's default settings and a single method, which returns as many bytes as the request asks for.
-//! Its cost is the minimum for any unary call. Everything beyond it in a call to Roster is Roster's own.
+//! The server uses tonic's default settings and has a single method, which returns the requested number of bytes. This
+//! gives a lower bound on the cost of a unary call, and so shows how much Roster adds on top of gRPC.
 
 use std::{
     convert::Infallible,
@@ -26,13 +26,13 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::problem::{Problem, While as _};
+use crate::error::{Error, ResultExt as _};
 
 /// The number of clients that share a connection, as in the other workloads.
 const CLIENTS_PER_CONNECTION: usize = 16;
 const METHOD: &str = "/bench.Echo/Call";
-/// The maximum length of a response. tonic's clients accept 4 MiB, including tag and length.
-const ANSWER_MAX_BYTES: u32 = (4 << 20) - 16;
+/// The maximum response payload: tonic's 4 MiB message limit, minus headroom for the field's tag and length.
+const PAYLOAD_MAX_BYTES: u32 = (4 << 20) - 16;
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct EchoRequest {
@@ -43,13 +43,13 @@ struct EchoRequest {
 #[derive(Clone, PartialEq, prost::Message)]
 struct EchoResponse {
     #[prost(bytes = "bytes", tag = "1")]
-    filling: prost::bytes::Bytes,
+    payload: prost::bytes::Bytes,
 }
 
-/// Measures calls to a server that does nothing, and prints the same JSON object as `roster bench -o json`
+/// Measures calls to a no-op server, and prints the same JSON object as `roster bench -o json`
 #[derive(Args, Debug)]
 pub(crate) struct EchoArgs {
-    /// Number of clients, each with one call at a time
+    /// Number of clients, each with one call in flight
     #[arg(long, default_value_t = 16)]
     clients: usize,
     /// Duration of the measurement, in seconds
@@ -59,7 +59,8 @@ pub(crate) struct EchoArgs {
     #[arg(long, default_value_t = 2)]
     warmup: u64,
     /// Length of each response, in bytes
-    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=i64::from(ANSWER_MAX_BYTES)))]
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u32).range(..=i64::from(PAYLOAD_MAX_BYTES)))]
     answer_bytes: u32,
 }
 
@@ -67,22 +68,22 @@ pub(crate) struct EchoArgs {
 #[derive(Args, Debug)]
 pub(crate) struct EchoServerArgs {}
 
-/// The process of the server, which is killed when this value is dropped.
+/// The echo server process. Killed on drop.
 struct EchoProcess {
     process: Child,
     port: String,
 }
 
 impl EchoProcess {
-    fn start() -> Result<Self, Problem> {
+    fn start() -> Result<Self, Error> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg("echo-server").stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut process = command.spawn().when("cannot start the echo server")?;
+        let mut process = command.spawn().context("cannot start the echo server")?;
         let mut port = String::new();
         if let Some(output) = process.stdout.take() {
             BufReader::new(output)
                 .read_line(&mut port)
-                .when("cannot read the port of the echo server")?;
+                .context("cannot read the port of the echo server")?;
         }
         let port = port.trim().to_owned();
         Ok(Self { process, port })
@@ -92,48 +93,48 @@ impl EchoProcess {
 impl Drop for EchoProcess {
     fn drop(&mut self) {
         // The process may have exited already.
-        let _ended = self.process.kill();
-        let _reaped = self.process.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }
 
 struct EchoClient {
     client: tonic::client::Grpc<Channel>,
-    question: EchoRequest,
+    request: EchoRequest,
 }
 
 impl EchoClient {
-    async fn ask(&mut self) -> Result<EchoResponse, Status> {
+    async fn send(&mut self) -> Result<EchoResponse, Status> {
         let ready = self.client.ready().await;
         ready.map_err(|error| Status::unavailable(error.to_string()))?;
         let method = http::uri::PathAndQuery::from_static(METHOD);
         let codec = ProstCodec::<EchoRequest, EchoResponse>::default();
-        let answer = self.client.unary(Request::new(self.question), method, codec).await?;
-        Ok(answer.into_inner())
+        let response = self.client.unary(Request::new(self.request), method, codec).await?;
+        Ok(response.into_inner())
     }
 }
 
 impl Caller for EchoClient {
     async fn call(&mut self) -> Result<u64, CallError> {
-        let answer = self.ask().await;
-        let answer = answer.map_err(|status| CallError::new("FAILED", status.message()))?;
-        if answer.filling.len() != self.question.answer_bytes as usize {
+        let response = self.send().await;
+        let response = response.map_err(|status| CallError::new("FAILED", status.message()))?;
+        if response.payload.len() != self.request.answer_bytes as usize {
             return Err(CallError::new("INCOMPLETE", "the response has the wrong length"));
         }
         Ok(1)
     }
 }
 
-/// The server's only method.
+/// The echo service, which has a single unary method.
 #[derive(Clone)]
 struct EchoService {
-    filling: prost::bytes::Bytes,
+    payload: prost::bytes::Bytes,
 }
 
 impl EchoService {
     fn new() -> Self {
-        let filling = vec![b'x'; ANSWER_MAX_BYTES as usize].into();
-        Self { filling }
+        let payload = vec![b'x'; PAYLOAD_MAX_BYTES as usize].into();
+        Self { payload }
     }
 }
 
@@ -145,10 +146,10 @@ impl UnaryService<EchoRequest> for EchoService {
     type Response = EchoResponse;
     type Future = std::future::Ready<Result<Response<EchoResponse>, Status>>;
 
-    fn call(&mut self, question: Request<EchoRequest>) -> Self::Future {
-        let length = question.into_inner().answer_bytes as usize;
-        let filling = self.filling.slice(..length.min(self.filling.len()));
-        std::future::ready(Ok(Response::new(EchoResponse { filling })))
+    fn call(&mut self, request: Request<EchoRequest>) -> Self::Future {
+        let length = request.into_inner().answer_bytes as usize;
+        let payload = self.payload.slice(..length.min(self.payload.len()));
+        std::future::ready(Ok(Response::new(EchoResponse { payload })))
     }
 }
 
@@ -171,32 +172,38 @@ impl Service<http::Request<Body>> for EchoService {
 }
 
 impl EchoArgs {
-    pub(crate) async fn run(self) -> Result<(), Problem> {
+    pub(crate) async fn run(self) -> Result<(), Error> {
         let echo = EchoProcess::start()?;
-        let processes = Processes::new(&[echo.process.id()]).when("cannot measure the echo server")?;
-        let uri = Endpoint::from_shared(format!("http://127.0.0.1:{}", echo.port))
-            .when("invalid address of the echo server")?;
+        let processes = Processes::new(&[echo.process.id()]).context("cannot measure the echo server")?;
+        let uri =
+            Endpoint::from_shared(format!("http://127.0.0.1:{}", echo.port)).context("invalid echo server address")?;
         let mut channels = Vec::new();
         for _ in 0..self.clients.div_ceil(CLIENTS_PER_CONNECTION) {
-            channels.push(uri.clone().tcp_nodelay(true).connect().await.when("connect")?);
+            channels.push(
+                uri.clone()
+                    .tcp_nodelay(true)
+                    .connect()
+                    .await
+                    .context("cannot connect to the echo server")?,
+            );
         }
         let seconds = Duration::from_secs;
         let schedule = Schedule::begin(seconds(self.warmup), seconds(self.seconds));
         let mut tasks = JoinSet::new();
-        for number in 0..self.clients {
-            let calling = EchoClient {
-                client: tonic::client::Grpc::new(channels[number % channels.len()].clone()),
-                question: EchoRequest {
+        for index in 0..self.clients {
+            let caller = EchoClient {
+                client: tonic::client::Grpc::new(channels[index % channels.len()].clone()),
+                request: EchoRequest {
                     answer_bytes: self.answer_bytes,
                 },
             };
-            tasks.spawn(run_client(calling, schedule.clone(), Arc::<LiveCounters>::default()));
+            tasks.spawn(run_client(caller, schedule.clone(), Arc::<LiveCounters>::default()));
         }
-        tokio::time::sleep_until(schedule.measured_from().into()).await;
-        let begin = Some(processes.usage());
-        let mut called = Vec::with_capacity(self.clients);
+        tokio::time::sleep_until(schedule.measurement_start().into()).await;
+        let start_usage = Some(processes.usage());
+        let mut tallies = Vec::with_capacity(self.clients);
         while let Some(task) = tasks.join_next().await {
-            called.push(task.when("a client failed")?.measured);
+            tallies.push(task.context("a client failed")?.measured);
         }
         let mut parameters = Map::new();
         parameters.insert("clients".into(), json!(self.clients));
@@ -208,12 +215,12 @@ impl EchoArgs {
             interrupted: false,
             main: OperationStats {
                 name: "call",
-                tally: Tally::merged(called),
-                duration: schedule.measured(),
+                tally: Tally::merged(tallies),
+                duration: schedule.measured_duration(),
             },
             others: Vec::new(),
-            facts: Vec::new(),
-            server: processes.usage_since(begin),
+            metrics: Vec::new(),
+            server: processes.usage_since(start_usage),
             violation: None,
         };
         println!("{}", report.object());
@@ -222,20 +229,20 @@ impl EchoArgs {
 }
 
 impl EchoServerArgs {
-    pub(crate) async fn run(self) -> Result<(), Problem> {
+    pub(crate) async fn run(self) -> Result<(), Error> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         println!("{}", listener.local_addr()?.port());
         std::io::stdout().flush()?;
         // Standard input closes when the parent process exits.
-        let orphaned = tokio::task::spawn_blocking(|| std::io::stdin().lock().lines().for_each(drop));
-        // The option of the server's builder only applies to listeners that it opens itself.
+        let stdin_closed = tokio::task::spawn_blocking(|| std::io::stdin().lock().lines().for_each(drop));
+        // `Server::tcp_nodelay` has no effect with `serve_with_incoming`, so set the option here.
         let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-        let served = Server::builder()
+        let server = Server::builder()
             .add_service(EchoService::new())
             .serve_with_incoming(incoming);
         tokio::select! {
-            served = served => served.when("the echo server failed"),
-            _ = orphaned => Ok(()),
+            result = server => result.context("the echo server failed"),
+            _ = stdin_closed => Ok(()),
         }
     }
 }

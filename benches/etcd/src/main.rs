@@ -1,28 +1,28 @@
 //! Compares Roster with etcd, and measures Roster with a million instances.
 //!
-//! - `etcd` runs one workload against an etcd cluster, as `roster bench` does against Roster. Both run the code of
+//! - `etcd` runs one workload against an etcd cluster, as `roster bench` does against Roster. Both are built on
 //!   `roster-bench` and print the same JSON object.
 //! - `compare` starts clusters of three nodes, runs both commands in turn, and prints one table.
-//! - `echo` measures gRPC calls to a server that does nothing.
+//! - `echo` measures gRPC overhead against a no-op server.
 //! - `scale` fills Roster with a million instances, keeps them alive under load, and compares the cost of calls with
-//!   that at 10,000 instances.
+//!   a 10,000-instance baseline.
 
 mod compare;
 mod echo;
+mod error;
 mod etcd;
-#[allow(dead_code, reason = "the tests use the rest")]
+#[allow(dead_code, reason = "shared with the test harness")]
 #[path = "../../../tests/harness/processes/node.rs"]
 mod harness;
-mod problem;
 mod scale;
 
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-use crate::problem::Problem;
+use crate::error::Error;
 
-/// The allocator of the `roster` binary, which drives Roster in the comparison.
+/// The same allocator as `roster bench` uses, so that the two load generators are comparable.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -57,8 +57,8 @@ async fn main() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Problem(problem)) => {
-            eprintln!("bench-etcd: {problem}");
+        Err(Error(error)) => {
+            eprintln!("bench-etcd: {error}");
             ExitCode::FAILURE
         }
     }

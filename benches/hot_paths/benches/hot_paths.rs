@@ -1,8 +1,8 @@
-//! Counts the instructions that Roster executes for a call between its sockets and its disk. Unlike times, they are the
-//! same on a busy machine.
+//! Counts the instructions that Roster executes per call, excluding I/O. Unlike timings, instruction counts are stable
+//! on a busy machine.
 //!
-//! Each benchmark starts and ends with encoded bytes. gRPC, Raft, the disk and the kernel are not included.
-//! `scripts/bench-etcd` measures them together with everything else.
+//! Each benchmark starts and ends with encoded bytes. gRPC, Raft, the disk and the kernel are not included. Use
+//! `scripts/bench-etcd` for end-to-end measurements.
 
 use std::{hint::black_box, sync::Arc, time::Duration};
 
@@ -36,22 +36,22 @@ const WATCHERS: usize = 1_000;
 /// The number of renewals in one message.
 const RENEWALS: usize = 100;
 
-fn instance(number: usize) -> v1::Instance {
+fn instance(index: usize) -> v1::Instance {
     sample(v1::InstanceKey {
         namespace: String::new(),
-        service: format!("service-{}", number / PER_SERVICE),
-        id: format!("instance-{number}"),
+        service: format!("service-{}", index / PER_SERVICE),
+        id: format!("instance-{index}"),
     })
 }
 
 /// Returns an encoded request as a client sends it. The instance has its own lease.
-fn register_bytes(number: usize) -> Vec<u8> {
+fn register_bytes(index: usize) -> Vec<u8> {
     v1::RegisterRequest {
-        instance: Some(instance(number)),
+        instance: Some(instance(index)),
         hold: Some(Hold::OwnLease(v1::OwnLease {
             ttl: Some(duration_to_proto(Duration::from_secs(60))),
         })),
-        request_id: format!("{number:032x}"),
+        request_id: format!("{index:032x}"),
         ..Default::default()
     }
     .encode_to_vec()
@@ -69,22 +69,22 @@ fn proposal(renewals: Vec<LeaseId>, writes: Vec<Write>) -> Proposal {
     Proposal::new(LeaseTime::default(), 1_700_000_000_000, renewals, writes)
 }
 
-/// Returns a registry with this number of instances, each with its own lease.
-fn filled(instances: usize) -> Registry {
+/// Returns a registry with the given number of instances, each with its own lease.
+fn populated_registry(instances: usize) -> Registry {
     let mut registry = Registry::new();
-    let numbers: Vec<usize> = (0..instances).collect();
-    for chunk in numbers.chunks(1_000) {
+    let indexes: Vec<usize> = (0..instances).collect();
+    for chunk in indexes.chunks(1_000) {
         let commands = chunk
             .iter()
-            .map(|&number| decode_register(&register_bytes(number)))
+            .map(|&index| decode_register(&register_bytes(index)))
             .collect();
         registry.apply(&proposal(Vec::new(), commands).entry);
     }
     registry
 }
 
-/// Passes an entry through the log: encodes it like the leader, decodes it like a follower, and applies it.
-fn through_the_log(registry: &mut Registry, proposal: Proposal) -> Applied {
+/// Simulates replication: encodes an entry as the leader would, then decodes and applies it as a follower would.
+fn replicate_and_apply(registry: &mut Registry, proposal: Proposal) -> Applied {
     let bytes = Bytes::from(proposal.message.encode_to_vec());
     registry.apply(
         &decode_known(bytes)
@@ -93,39 +93,39 @@ fn through_the_log(registry: &mut Registry, proposal: Proposal) -> Applied {
     )
 }
 
-fn to_register(instances: usize) -> (Registry, Vec<u8>) {
-    (filled(instances), register_bytes(instances))
+fn setup_register(instances: usize) -> (Registry, Vec<u8>) {
+    (populated_registry(instances), register_bytes(instances))
 }
 
 // Registers one instance: decodes the request, encodes, decodes and applies the entry, and encodes the record for
 // readers.
 #[library_benchmark]
-#[bench::at_10_thousand(args = (10_000), setup = to_register)]
-#[bench::at_100_thousand(args = (100_000), setup = to_register)]
+#[bench::at_10_thousand(args = (10_000), setup = setup_register)]
+#[bench::at_100_thousand(args = (100_000), setup = setup_register)]
 fn register((mut registry, request): (Registry, Vec<u8>)) -> (Registry, Bytes) {
-    let applied = through_the_log(&mut registry, proposal(Vec::new(), vec![decode_register(&request)]));
+    let applied = replicate_and_apply(&mut registry, proposal(Vec::new(), vec![decode_register(&request)]));
     let after = applied.changes.iter().find_map(|change| change.after.as_ref());
     let bytes = encoded(after.expect("the entry registers an instance"));
     (registry, black_box(bytes))
 }
 
-fn to_renew(instances: usize) -> (Registry, Vec<LeaseId>) {
-    let registry = filled(instances);
-    let every = instances / RENEWALS;
-    let all = registry.state().leases(None).map(|lease| lease.lease_id);
-    let ids: Vec<LeaseId> = all.step_by(every).take(RENEWALS).collect();
+fn setup_renew(instances: usize) -> (Registry, Vec<LeaseId>) {
+    let registry = populated_registry(instances);
+    let stride = instances / RENEWALS;
+    let all_ids = registry.state().leases(None).map(|lease| lease.lease_id);
+    let ids: Vec<LeaseId> = all_ids.step_by(stride).take(RENEWALS).collect();
     assert_eq!(ids.len(), RENEWALS);
     (registry, ids)
 }
 
 // Renews 100 leases with one entry, starting from the deltas in a forwarded message.
 #[library_benchmark]
-#[bench::at_10_thousand(args = (10_000), setup = to_renew)]
-#[bench::at_100_thousand(args = (100_000), setup = to_renew)]
+#[bench::at_10_thousand(args = (10_000), setup = setup_renew)]
+#[bench::at_100_thousand(args = (100_000), setup = setup_renew)]
 fn renew_100((mut registry, ids): (Registry, Vec<LeaseId>)) -> (Registry, Applied) {
-    let sent = deltas::ids_to_deltas(&ids);
-    let ids = deltas::ids_from_deltas(&sent).expect("the ids are in ascending order");
-    let applied = through_the_log(&mut registry, proposal(ids, Vec::new()));
+    let id_deltas = deltas::ids_to_deltas(&ids);
+    let ids = deltas::ids_from_deltas(&id_deltas).expect("the ids are in ascending order");
+    let applied = replicate_and_apply(&mut registry, proposal(ids, Vec::new()));
     (registry, black_box(applied))
 }
 
@@ -140,14 +140,14 @@ fn selector(scope: v1::selector::Scope) -> Selector {
     request::list(request).expect("the request is valid").0
 }
 
-fn service(number: usize) -> Selector {
+fn service(index: usize) -> Selector {
     selector(v1::selector::Scope::Services(v1::Services {
-        names: vec![format!("service-{number}")],
+        names: vec![format!("service-{index}")],
     }))
 }
 
-fn to_list(instances: usize) -> (Registry, Selector) {
-    let registry = filled(instances);
+fn setup_list(instances: usize) -> (Registry, Selector) {
+    let registry = populated_registry(instances);
     // Encode the records once, as `apply` does. Readers share the bytes.
     for record in registry
         .state()
@@ -160,10 +160,10 @@ fn to_list(instances: usize) -> (Registry, Selector) {
 
 // Lists 100 instances: selects them and encodes the response.
 #[library_benchmark]
-#[bench::at_10_thousand(args = (10_000), setup = to_list)]
-#[bench::at_100_thousand(args = (100_000), setup = to_list)]
+#[bench::at_10_thousand(args = (10_000), setup = setup_list)]
+#[bench::at_100_thousand(args = (100_000), setup = setup_list)]
 fn list_100((registry, selector): (Registry, Selector)) -> (Registry, Vec<u8>) {
-    let answer = raw::ListResponse {
+    let response = raw::ListResponse {
         instances: registry
             .state()
             .select(&selector, None)
@@ -171,8 +171,8 @@ fn list_100((registry, selector): (Registry, Selector)) -> (Registry, Vec<u8>) {
             .collect(),
         ..Default::default()
     };
-    assert_eq!(answer.instances.len(), PER_SERVICE);
-    (registry, black_box(answer.encode_to_vec()))
+    assert_eq!(response.instances.len(), PER_SERVICE);
+    (registry, black_box(response.encode_to_vec()))
 }
 
 struct WatchFixture {
@@ -182,8 +182,8 @@ struct WatchFixture {
     applied: Applied,
 }
 
-fn to_deliver(watchers: usize) -> WatchFixture {
-    let mut registry = filled(10_000);
+fn setup_deliver(watchers: usize) -> WatchFixture {
+    let mut registry = populated_registry(10_000);
     let hub = Hub::new(HubLimits::default());
     hub.replace(registry.state().clone(), LogIndex(10));
     let mut watches: Vec<Watch> = (0..watchers)
@@ -213,7 +213,7 @@ fn to_deliver(watchers: usize) -> WatchFixture {
 
 // Publishes one change and delivers it to 1,000 watchers.
 #[library_benchmark]
-#[bench::of_one_service(args = (WATCHERS), setup = to_deliver)]
+#[bench::of_one_service(args = (WATCHERS), setup = setup_deliver)]
 fn deliver_to_1000(mut fixture: WatchFixture) -> WatchFixture {
     let changes = std::mem::take(&mut fixture.applied.changes);
     fixture

@@ -19,7 +19,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// A connection to one node.
     type Connection: Connection;
 
-    /// The maximum number of leases that one message renews.
+    /// The maximum number of leases per renewal message.
     const IDS_PER_RENEWAL_MAX: usize;
 
     /// Returns the addresses of the nodes.
@@ -54,7 +54,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     /// A request that registers an instance.
     type Registration: Clone + Send;
     /// The response to a registration.
-    type Registered;
+    type RegisterResponse;
     /// A request on a keep-alive stream.
     type Renewal: Send;
     /// The changes in a watch message.
@@ -67,10 +67,10 @@ pub trait Connection: Clone + Send + Sync + 'static {
     fn register(
         &mut self,
         registration: Self::Registration,
-    ) -> impl Future<Output = Result<Self::Registered, CallError>> + Send;
+    ) -> impl Future<Output = Result<Self::RegisterResponse, CallError>> + Send;
 
     /// Extracts the lease id from a response. This is separate from `register` because it may decode the record.
-    fn lease_id(response: Self::Registered) -> Result<i64, CallError>;
+    fn lease_id(response: Self::RegisterResponse) -> Result<i64, CallError>;
 
     /// Registers several instances in one call.
     fn register_batch(
@@ -87,7 +87,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     fn grant(&mut self, ttl: Duration) -> impl Future<Output = Result<i64, CallError>> + Send;
 
     /// Renews one lease.
-    fn renew(&mut self, lease_id: i64) -> impl Future<Output = Result<Renewed, CallError>> + Send;
+    fn renew(&mut self, lease_id: i64) -> impl Future<Output = Result<RenewalCounts, CallError>> + Send;
 
     /// Builds a request that renews 1 to [`Backend::IDS_PER_RENEWAL_MAX`] leases.
     fn renewal(seq: i64, lease_ids: impl Iterator<Item = i64>) -> Self::Renewal;
@@ -96,7 +96,7 @@ pub trait Connection: Clone + Send + Sync + 'static {
     fn keep_alive(
         &mut self,
         requests: mpsc::Receiver<Self::Renewal>,
-    ) -> impl Future<Output = Result<Responses<Renewed>, CallError>> + Send;
+    ) -> impl Future<Output = Result<Responses<RenewalCounts>, CallError>> + Send;
 
     /// Opens `count` watches on an empty service and waits until all have started. The watches share one stream and
     /// have the ids `1..=count`.
@@ -124,7 +124,7 @@ pub struct Member {
     pub endpoint: Endpoint,
     /// The node name shown in reports.
     pub name: String,
-    /// Whether the node considers itself the leader.
+    /// True if the node considers itself the leader.
     pub is_leader: bool,
 }
 
@@ -142,17 +142,17 @@ pub enum Lease {
 pub struct ListQuery {
     /// The name of the service.
     pub service: String,
-    /// The expected number of instances, which must fit on one page.
+    /// The expected number of instances. They must all fit on one page.
     pub instances: usize,
-    /// Whether the node may respond without a quorum.
+    /// True if the node may respond without a quorum.
     pub stale: bool,
-    /// The revision that the node must reach first, or 0.
+    /// The minimum revision to read at, or 0 for no minimum.
     pub min_revision: i64,
 }
 
 /// The response to a renewal.
 #[derive(Clone, Copy, Debug)]
-pub struct Renewed {
+pub struct RenewalCounts {
     /// The sequence number of the request.
     pub seq: i64,
     /// The number of renewed leases.
@@ -166,13 +166,13 @@ pub struct Renewed {
 /// A message on a watch stream.
 #[derive(Debug)]
 pub struct WatchMessage<T> {
-    /// The watch that receives the message.
+    /// The id of the watch this message belongs to.
     pub watch_id: i64,
     /// The type of the message.
     pub kind: WatchKind,
     /// The changes, or a part of a snapshot.
     pub changes: T,
-    /// Whether more messages follow that must be applied atomically with this one.
+    /// True if more messages follow that must be applied atomically with this one.
     pub more: bool,
 }
 
@@ -181,14 +181,14 @@ pub struct WatchMessage<T> {
 pub enum WatchKind {
     /// Changes since the previous message.
     Changes,
-    /// The current instances, which replace all earlier ones.
+    /// The full set of current instances, which replaces the watcher's view.
     Snapshot,
-    /// No changes.
+    /// A progress notification, which carries no changes.
     Progress,
     /// The node has canceled the watch.
     Canceled(CallError),
 }
 
-/// A watch message that lists the indexes of expired instances, or of the remaining instances if it is a snapshot. Any
-/// other change is represented as `None`.
+/// A watch message in the expiry workload. It holds the indexes of the expired instances or, for a snapshot, of the
+/// surviving instances. Unexpected changes are `None`.
 pub type ExpiryMessage = WatchMessage<Vec<Option<usize>>>;

@@ -7,7 +7,7 @@ use crate::{
     Failure, Session,
     backend::Backend,
     closed_loop::{ClosedLoopResult, closed_loop},
-    measure::{Fact, OperationStats, Report, per_second, rate},
+    measure::{Metric, OperationStats, Report, per_second, rate},
     options::{LoadArgs, parse_in_range},
     run::Bench,
     shared_lease,
@@ -52,9 +52,11 @@ impl BatchRegisterBench {
             duration: run_info.duration,
         };
         let mut report = bench.report("batch-register", parameters, run_info, main);
-        report.facts.push(Fact::new("instances", instances, ""));
+        report.metrics.push(Metric::new("instances", instances, ""));
         let line = format!("{instances} instances, {}/s", rate(throughput));
-        report.facts.push(Fact::new("instances_per_second", throughput, line));
+        report
+            .metrics
+            .push(Metric::new("instances_per_second", throughput, line));
         Ok(report)
     }
 }

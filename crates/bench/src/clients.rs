@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::{
-    backend::{Connection, Lease, Renewed},
+    backend::{Connection, Lease, RenewalCounts},
     measure::{CallError, Caller, GapTracker, Pacer, Schedule},
 };
 
@@ -31,7 +31,7 @@ impl<C: Clone> NodeConnections<C> {
         }
     }
 
-    /// Switches to the next node, after an error.
+    /// Fails over to the next node.
     fn switch_node(&mut self) {
         *self = Self::starting_at(self.connections.clone(), self.index + 1);
     }
@@ -58,11 +58,11 @@ impl<C: Connection> Caller for Renewer<C> {
 
     async fn call(&mut self) -> Result<u64, CallError> {
         let error = match self.0.connections.current.renew(self.0.lease_id).await {
-            Ok(Renewed { renewed: 1.., .. }) => {
+            Ok(RenewalCounts { renewed: 1.., .. }) => {
                 self.0.gaps.record_ack();
                 return Ok(1);
             }
-            Ok(Renewed { not_found: 1.., .. }) => CallError::new("LEASE_NOT_FOUND", "the lease does not exist"),
+            Ok(RenewalCounts { not_found: 1.., .. }) => CallError::new("LEASE_NOT_FOUND", "the lease does not exist"),
             Ok(_) => CallError::new("UNCONFIRMED", "a renewal was not committed in time"),
             Err(error) => error,
         };

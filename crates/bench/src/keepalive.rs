@@ -12,8 +12,8 @@ use tokio::{sync::mpsc, task::JoinSet};
 
 use crate::{
     Failure, Session,
-    backend::{Backend, Connection, Renewed, Responses},
-    measure::{CallError, Fact, LiveCounters, OperationStats, Report, Schedule, Tally, per_second, rate},
+    backend::{Backend, Connection, RenewalCounts, Responses},
+    measure::{CallError, LiveCounters, Metric, OperationStats, Report, Schedule, Tally, per_second, rate},
     options::{CommonArgs, DurationArgs, parse_in_range, parse_leases, parse_tasks, parse_ttl, usage_error},
     run::{Bench, TaskResults},
 };
@@ -22,7 +22,7 @@ use crate::{
 const IN_FLIGHT_MAX: usize = 10_000;
 /// The delay before a failed stream is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(100);
-/// The interval at which streams are checked for missing responses.
+/// The interval between checks for a stalled stream.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Renews leases over streams
@@ -39,7 +39,7 @@ pub struct KeepaliveBench {
     /// Number of leases
     #[arg(long, value_name = "L", default_value_t = 10_000, value_parser = parse_leases)]
     leases: usize,
-    /// Number of streams over which the leases are spread
+    /// Number of streams to spread the leases across
     #[arg(long, value_name = "S", default_value_t = 16, value_parser = parse_tasks)]
     streams: usize,
     /// Number of leases that each message renews
@@ -129,9 +129,11 @@ impl KeepaliveBench {
             duration: run_info.duration,
         };
         let mut report = bench.report("keepalive", parameters, run_info, main);
-        report.facts.push(Fact::new("messages", messages, ""));
+        report.metrics.push(Metric::new("messages", messages, ""));
         let line = format!("{messages} messages, {}/s", rate(throughput));
-        report.facts.push(Fact::new("messages_per_second", throughput, line));
+        report
+            .metrics
+            .push(Metric::new("messages_per_second", throughput, line));
         Ok(report)
     }
 }
@@ -169,11 +171,11 @@ struct StreamTask<C> {
     tally: Tally,
 }
 
-/// An open stream. The `seq` of a message is the index of its send time in `sent_at`. When the response arrives, the
-/// next message reuses the index.
+/// An open keep-alive stream. Each in-flight request has a slot in `sent_at` and uses the slot index as its `seq`. The
+/// slot is reused once the response arrives.
 struct OpenStream<C: Connection> {
     requests: mpsc::Sender<C::Renewal>,
-    responses: Responses<Renewed>,
+    responses: Responses<RenewalCounts>,
     sent_at: Vec<Instant>,
     pending: usize,
     last_response_at: Instant,
@@ -246,7 +248,7 @@ impl<C: Connection> StreamTask<C> {
     }
 
     /// Records a response, and sends the next message with the same `seq`.
-    fn on_response(&mut self, stream: &mut OpenStream<C>, response: &Renewed) -> Result<(), CallError> {
+    fn on_response(&mut self, stream: &mut OpenStream<C>, response: &RenewalCounts) -> Result<(), CallError> {
         let now = Instant::now();
         stream.last_response_at = now;
         let slot = usize::try_from(response.seq).ok();

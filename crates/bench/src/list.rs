@@ -22,9 +22,9 @@ enum Consistency {
 
 /// Lists the instances of a service
 ///
-/// Registers the instances first, under a lease that is revoked at the end. A response with missing instances counts as
-/// an error (INCOMPLETE). The clients count the records without decoding them, so that the result depends on the nodes
-/// and not on this process.
+/// Registers the instances first, under a lease that is revoked at the end. A response with missing instances is
+/// reported as an error (INCOMPLETE). Clients count the records without decoding them, so that the load generator isn't
+/// the bottleneck.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

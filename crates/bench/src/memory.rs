@@ -11,17 +11,17 @@ use crate::{
     Failure, Session,
     backend::{Backend, Connection, Lease},
     measure::{
-        CallError, Caller, Fact, LiveCounters, OperationStats, Report, Schedule, ServerUsage, Tally, Usage, run_client,
-        signed,
+        CallError, Caller, LiveCounters, Metric, OperationStats, Report, Schedule, ServerUsage, Tally, Usage,
+        run_client, signed,
     },
     options::{CommonArgs, parse_delay, parse_in_range, parse_tasks, parse_ttl, usage_error},
     run::{Bench, TaskResults, remaining_instances},
     shared_lease::SharedLease,
 };
 
-/// The number of consecutive errors after which a client gives up.
+/// A client gives up after this many consecutive errors.
 const CONSECUTIVE_ERRORS_MAX: u32 = 100;
-/// The number of services over which the instances are spread.
+/// The number of services to spread the instances across.
 const SERVICE_COUNT: usize = 100;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -149,22 +149,22 @@ impl MemoryBench {
             duration: run_info.duration,
         };
         let mut report = bench.report("memory", parameters, run_info, main);
-        report.facts.push(memory_growth(&report.server, registrations));
+        report.metrics.push(memory_growth(&report.server, registrations));
         if registrations < self.instances as u64 && !report.interrupted {
             let expected = self.instances;
             report.violation = Some(format!("registered only {registrations} of {expected} instances"));
         }
         if self.keep {
-            report.facts.push(remaining_instances(registrations, self.ttl));
+            report.metrics.push(remaining_instances(registrations, self.ttl));
         }
         Ok(report)
     }
 }
 
 /// Returns the growth of each server's memory per instance.
-fn memory_growth(server: &ServerUsage, instances: u64) -> Fact {
+fn memory_growth(server: &ServerUsage, instances: u64) -> Metric {
     let ServerUsage::Known(start, end) = server else {
-        return Fact::new("resident_bytes_per_instance", serde_json::Value::Null, "");
+        return Metric::new("resident_bytes_per_instance", serde_json::Value::Null, "");
     };
     let per_server = growth_per_instance(start, end, instances);
     let text: Vec<String> = per_server.iter().map(|bytes| format!("{bytes:.0} B")).collect();
@@ -172,7 +172,7 @@ fn memory_growth(server: &ServerUsage, instances: u64) -> Fact {
         "resident memory per instance ({instances} instances), by server: {}",
         text.join(", ")
     );
-    Fact::new("resident_bytes_per_instance", per_server, line)
+    Metric::new("resident_bytes_per_instance", per_server, line)
 }
 
 fn growth_per_instance(start: &Usage, end: &Usage, instances: u64) -> Vec<f64> {
@@ -274,9 +274,9 @@ mod tests {
             resident_bytes: sizes.into(),
         };
         let server = ServerUsage::Known(usage([1_000, 9_000]), usage([6_000, 8_000]));
-        let fact = memory_growth(&server, 10);
-        assert_eq!(fact.value, serde_json::json!([500.0, -100.0]));
-        assert!(fact.line.ends_with("500 B, -100 B"), "{}", fact.line);
+        let metric = memory_growth(&server, 10);
+        assert_eq!(metric.value, serde_json::json!([500.0, -100.0]));
+        assert!(metric.line.ends_with("500 B, -100 B"), "{}", metric.line);
         assert!(memory_growth(&ServerUsage::NotRequested, 10).value.is_null());
     }
 }

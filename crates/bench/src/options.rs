@@ -8,12 +8,12 @@ use serde_json::{Map, Value};
 
 use crate::Failure;
 
-/// The maximum number of clients, streams or watchers. Each of them is a task.
+/// The maximum number of clients, streams or watchers. Each runs as a task.
 const TASKS_MAX: usize = 100_000;
 /// The maximum number of connections.
 const CONNECTIONS_MAX: usize = 10_000;
-/// The maximum duration of a measurement, in seconds. Leases that aren't renewed must outlive the run, and their TTL is
-/// at most 24 h.
+/// The maximum measurement duration, in seconds. Most workloads never renew their leases, so a run must fit within the
+/// maximum TTL of 24 h.
 const MEASUREMENT_MAX_SECONDS: u64 = 12 * 60 * 60;
 /// The maximum duration of the warm-up, in seconds.
 const WARMUP_MAX_SECONDS: u64 = 60 * 60;
@@ -48,7 +48,7 @@ pub(crate) struct CommonArgs {
     /// Number of connections, spread over the target nodes [default: one per 16 clients, at least one per node]
     #[arg(long, value_name = "N", value_parser = |text: &str| parse_in_range(text, 1, CONNECTIONS_MAX))]
     pub(crate) connections: Option<usize>,
-    /// Process ids of the servers, if they run on this machine, to measure their CPU time and memory
+    /// PIDs of the local server processes, for measuring their CPU time and memory
     #[arg(long, value_name = "PID,…", value_delimiter = ',')]
     pub(crate) server_pids: Vec<u32>,
     /// Print progress even if standard error is not a terminal
@@ -106,7 +106,7 @@ impl DurationArgs {
         Duration::from_secs(self.seconds)
     }
 
-    /// Returns the TTL of leases that must outlive the run without being renewed.
+    /// Returns a TTL long enough for a lease to outlive the run without renewals.
     pub(crate) fn lease_ttl(self) -> Duration {
         self.warmup() + self.measurement() + TTL_MARGIN
     }

@@ -25,7 +25,7 @@ Examples:
   roster bench register --clients 1 --to leader --seconds 30 -o json
   roster bench register --server-pids $(pgrep -d, -f 'roster server')")]
 pub struct RegisterBench {
-    /// Number of services over which the instances are spread
+    /// Number of services to spread the instances across
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = |text: &str| parse_in_range(text, 1, 10_000))]
     services: usize,
     /// TTL of the instances [default: a minute longer than the run]
@@ -66,7 +66,7 @@ impl RegisterBench {
             duration: result.run_info.duration,
         };
         let mut report = bench.report("register", parameters, result.run_info, main);
-        report.facts.push(remaining_instances(registrations, ttl));
+        report.metrics.push(remaining_instances(registrations, ttl));
         Ok(report)
     }
 }
@@ -84,7 +84,7 @@ struct RegisterClient<C> {
 
 impl<C: Connection> Caller for RegisterClient<C> {
     async fn call(&mut self) -> Result<u64, CallError> {
-        // Clients start with different services.
+        // Offset by the client id, so that clients don't all hit the same service at once.
         let service = &self.services[(self.client_id + self.calls) % self.services.len()];
         let id = format!("{}-{}", self.client_id, self.calls);
         self.calls += 1;

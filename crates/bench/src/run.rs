@@ -13,16 +13,16 @@ use tokio::task::JoinSet;
 use crate::{
     Failure, Session,
     backend::Backend,
-    measure::{Fact, LiveCounters, OperationStats, Processes, Report, Schedule, ServerUsage, rate},
+    measure::{LiveCounters, Metric, OperationStats, Processes, Report, Schedule, ServerUsage, rate},
     options::{CommonArgs, Connections, WAIT_MAX},
     target::Target,
 };
 
-/// The timeout of a call if `--timeout` isn't given.
+/// The default for `--timeout`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of concurrent calls during setup and cleanup.
 const CONCURRENT_CALLS: usize = 256;
-/// The interval at which the progress is printed.
+/// The interval between progress updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The leases that a run has granted, to be revoked during cleanup.
@@ -45,7 +45,7 @@ pub(crate) struct Bench<'a, B: Backend> {
     pub(crate) target: Target<B::Connection>,
     pub(crate) owned_leases: OwnedLeases,
     pub(crate) processes: Processes,
-    /// The timeout of a call.
+    /// The per-call timeout.
     pub(crate) timeout: Duration,
     service_prefix: String,
     force_progress: bool,
@@ -147,7 +147,7 @@ impl<'a, B: Backend> Bench<'a, B> {
                 Some(task) = tasks.join_next() => {
                     results.push(task.map_err(|error| Failure::Failed(format!("a task failed: {error}")))?);
                 }
-                () = tokio::time::sleep_until(schedule.measured_from().into()), if start_usage.is_none() => {
+                () = tokio::time::sleep_until(schedule.measurement_start().into()), if start_usage.is_none() => {
                     start_usage = Some(self.processes.usage());
                 }
                 Some(()) = self.session.interrupts.next() => {
@@ -172,7 +172,7 @@ impl<'a, B: Backend> Bench<'a, B> {
         Ok(TaskResults {
             tasks: results,
             run_info: RunInfo {
-                duration: schedule.measured(),
+                duration: schedule.measured_duration(),
                 interrupted,
                 server,
             },
@@ -195,7 +195,7 @@ impl<'a, B: Backend> Bench<'a, B> {
             interrupted: run_info.interrupted,
             main,
             others: Vec::new(),
-            facts: Vec::new(),
+            metrics: Vec::new(),
             server: run_info.server,
             violation: None,
         }
@@ -243,12 +243,12 @@ impl<'a, B: Backend> Bench<'a, B> {
 }
 
 /// Reports the instances that remain after the run until their leases expire.
-pub(crate) fn remaining_instances(count: u64, ttl: Duration) -> Fact {
+pub(crate) fn remaining_instances(count: u64, ttl: Duration) -> Metric {
     let line = format!(
         "{count} instances remain and will expire within {} of their registration",
         format_duration(ttl)
     );
-    Fact::new("let_go", count, line)
+    Metric::new("let_go", count, line)
 }
 
 #[cfg(test)]

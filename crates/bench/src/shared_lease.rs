@@ -22,7 +22,7 @@ pub(crate) struct SharedLease {
 }
 
 impl SharedLease {
-    /// Creates the handle without a lease. The first call of [`Self::ensure_capacity`] grants one.
+    /// Creates the handle without a lease. The first call to [`Self::ensure_capacity`] grants one.
     pub(crate) fn new(ttl: Duration, owned_leases: OwnedLeases) -> Self {
         Self {
             ttl,

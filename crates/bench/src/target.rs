@@ -13,7 +13,7 @@ use crate::{
     options::{Connections, NodeSelection},
 };
 
-/// The timeout of status requests and of connection attempts.
+/// The timeout for status requests and connection attempts.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The target nodes of a run and the connections to them.

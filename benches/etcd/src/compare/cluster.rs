@@ -1,4 +1,4 @@
-//! Clusters of three real Roster or etcd nodes.
+//! Runs a local three-node Roster or etcd cluster.
 
 use std::{
     fs,
@@ -14,16 +14,16 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, test_kill_process,
 use serde_json::{Value, json};
 
 use crate::{
+    error::{Error, ResultExt as _},
     harness::{self, Addresses},
-    problem::{Problem, While as _},
 };
 
 const NODES: usize = 3;
-/// The maximum time until a cluster serves requests.
+/// The maximum time to wait for a node to become ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum time until a killed process has exited.
+/// The maximum time to wait for a killed process to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The registry that a cluster runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +41,8 @@ impl Kind {
     }
 }
 
-/// A node: the command that starts it, and its current process. `nodes.json` has the same data, so that another process
-/// can kill and restart nodes.
+/// A node's command line and current process. Saved in `nodes.json`, so that the `kill-and-restart` subcommand can
+/// restart the node from a separate process.
 #[derive(Clone, Debug)]
 struct Node {
     command: Vec<String>,
@@ -54,30 +54,25 @@ struct Node {
 /// A cluster in its own directory. Its nodes are killed when it is dropped.
 pub(crate) struct Cluster {
     kind: Kind,
-    folder: PathBuf,
+    dir: PathBuf,
     nodes: Vec<Node>,
 }
 
 impl Cluster {
     /// Starts three nodes with default timings, and waits until they serve requests.
-    pub(super) async fn start(kind: Kind, binary: &Path, folder: PathBuf) -> Result<Self, Problem> {
-        Self::start_with(kind, binary, folder, &[]).await
+    pub(super) async fn start(kind: Kind, binary: &Path, dir: PathBuf) -> Result<Self, Error> {
+        Self::start_with(kind, binary, dir, &[]).await
     }
 
-    /// Starts a cluster like [`Self::start`], with further command line options for each node.
-    pub(crate) async fn start_with(
-        kind: Kind,
-        binary: &Path,
-        folder: PathBuf,
-        options: &[&str],
-    ) -> Result<Self, Problem> {
-        fs::create_dir_all(&folder).when(folder.display())?;
+    /// Like [`Self::start`], but passes extra command-line options to each node.
+    pub(crate) async fn start_with(kind: Kind, binary: &Path, dir: PathBuf, options: &[&str]) -> Result<Self, Error> {
+        fs::create_dir_all(&dir).context(dir.display())?;
         let addresses = free_addresses(2 * NODES)?;
         let addresses = (0..NODES).map(|index| Addresses::direct(addresses[index], addresses[NODES + index]));
-        let members = harness::Node::cluster(&folder, addresses);
+        let members = harness::Node::cluster(&dir, addresses);
         let mut cluster = Self {
             kind,
-            folder,
+            dir,
             nodes: Vec::new(),
         };
         for member in &members {
@@ -94,69 +89,66 @@ impl Cluster {
                 client: member.addresses.client.to_string(),
             });
         }
-        cluster.write()?;
-        cluster.wait().await?;
+        cluster.save_nodes()?;
+        cluster.wait_until_ready().await?;
         Ok(cluster)
     }
 
     pub(crate) fn endpoints(&self) -> String {
-        let each: Vec<&str> = self.nodes.iter().map(|node| node.client.as_str()).collect();
-        each.join(",")
+        let endpoints: Vec<&str> = self.nodes.iter().map(|node| node.client.as_str()).collect();
+        endpoints.join(",")
     }
 
     /// Returns the process ids of the nodes, in the order of the endpoints.
     pub(crate) fn pids(&self) -> String {
-        let each: Vec<String> = self.nodes.iter().map(|node| node.pid.to_string()).collect();
-        each.join(",")
+        let pids: Vec<String> = self.nodes.iter().map(|node| node.pid.to_string()).collect();
+        pids.join(",")
     }
 
     /// Returns the path of the file that describes the nodes.
-    pub(super) fn state(&self) -> PathBuf {
-        self.folder.join("nodes.json")
+    pub(super) fn state_path(&self) -> PathBuf {
+        self.dir.join("nodes.json")
     }
 
-    fn write(&self) -> Result<(), Problem> {
-        let nodes: Vec<Value> = self.nodes.iter().map(Node::object).collect();
-        fs::write(self.state(), Value::from(nodes).to_string()).when(self.state().display())
+    fn save_nodes(&self) -> Result<(), Error> {
+        let nodes: Vec<Value> = self.nodes.iter().map(Node::to_json).collect();
+        fs::write(self.state_path(), Value::from(nodes).to_string()).context(self.state_path().display())
     }
 
-    /// Reads the file of the nodes, because another process may have restarted some of them.
-    fn read(&mut self) -> Result<(), Problem> {
-        self.nodes = nodes(&self.state())?;
+    /// Reloads `nodes.json`. The PIDs change when `kill-and-restart` restarts a node.
+    fn reload_nodes(&mut self) -> Result<(), Error> {
+        self.nodes = load_nodes(&self.state_path())?;
         Ok(())
     }
 
-    /// Waits until each node serves reads that need a leader.
-    async fn wait(&self) -> Result<(), Problem> {
+    /// Waits until every node can serve linearizable reads.
+    async fn wait_until_ready(&self) -> Result<(), Error> {
         for node in &self.nodes {
             self.wait_for(node).await?;
         }
         Ok(())
     }
 
-    async fn wait_for(&self, node: &Node) -> Result<(), Problem> {
-        let until = Instant::now() + START_TIMEOUT;
+    async fn wait_for(&self, node: &Node) -> Result<(), Error> {
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let Err(problem) = self.serves(node).await else {
+            let Err(error) = self.check_ready(node).await else {
                 return Ok(());
             };
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 let log = node.log.display();
-                return Err(Problem(format!(
-                    "{} does not serve requests: {}; see {log}",
-                    node.client, problem.0
-                )));
+                return Err(Error(format!("{} is not ready: {}; see {log}", node.client, error.0)));
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn serves(&self, node: &Node) -> Result<(), Problem> {
-        let limit = Duration::from_secs(1);
+    async fn check_ready(&self, node: &Node) -> Result<(), Error> {
+        let timeout = Duration::from_secs(1);
         match self.kind {
             Kind::Roster => {
                 let options = roster_client::Options {
-                    timeout: limit,
+                    timeout,
                     unavailable_timeout: Duration::ZERO,
                     unreachable_timeout: Duration::ZERO,
                     ..Default::default()
@@ -170,47 +162,47 @@ impl Cluster {
                     let mut client = Client::connect([&node.client], None).await?;
                     client.get("a", None).await
                 };
-                tokio::time::timeout(limit, request).await??;
+                tokio::time::timeout(timeout, request).await??;
             }
         }
         Ok(())
     }
 
-    /// Kills a follower, or all nodes, and restarts them. Returns the time until they serve requests again.
-    pub(super) async fn restart(&mut self, all: bool) -> Result<Duration, Problem> {
-        self.read()?;
-        let chosen = if all {
+    /// Kills and restarts one follower, or every node if `all` is set. Returns how long the restart took.
+    pub(super) async fn restart(&mut self, all: bool) -> Result<Duration, Error> {
+        self.reload_nodes()?;
+        let targets = if all {
             0..self.nodes.len()
         } else {
             self.follower().await?
         };
-        for node in &self.nodes[chosen.clone()] {
+        for node in &self.nodes[targets.clone()] {
             kill(node.pid, Signal::KILL)?;
         }
         let started_at = Instant::now();
-        for node in &mut self.nodes[chosen.clone()] {
+        for node in &mut self.nodes[targets.clone()] {
             node.pid = spawn(&node.command, &node.log)?;
         }
-        for node in &self.nodes[chosen] {
+        for node in &self.nodes[targets] {
             self.wait_for(node).await?;
         }
         let elapsed = started_at.elapsed();
-        self.write()?;
+        self.save_nodes()?;
         Ok(elapsed)
     }
 
     /// Kills a follower without restarting it, and returns its index.
-    pub(crate) async fn kill_follower(&mut self) -> Result<usize, Problem> {
-        let at = self.follower().await?.start;
-        kill(self.nodes[at].pid, Signal::KILL)?;
-        Ok(at)
+    pub(crate) async fn kill_follower(&mut self) -> Result<usize, Error> {
+        let index = self.follower().await?.start;
+        kill(self.nodes[index].pid, Signal::KILL)?;
+        Ok(index)
     }
 
     /// Restarts a node that was killed.
-    pub(crate) fn restart_node(&mut self, at: usize) -> Result<(), Problem> {
-        let node = &mut self.nodes[at];
+    pub(crate) fn restart_node(&mut self, index: usize) -> Result<(), Error> {
+        let node = &mut self.nodes[index];
         node.pid = spawn(&node.command, &node.log)?;
-        self.write()
+        self.save_nodes()
     }
 
     /// Returns the client address and the process id of each node.
@@ -219,14 +211,14 @@ impl Cluster {
     }
 
     /// Returns the log output of a node.
-    pub(crate) fn log_output(&self, at: usize) -> Result<String, Problem> {
-        let log = &self.nodes[at].log;
-        fs::read_to_string(log).when(log.display())
+    pub(crate) fn log_output(&self, index: usize) -> Result<String, Error> {
+        let log = &self.nodes[index].log;
+        fs::read_to_string(log).context(log.display())
     }
 
-    async fn follower(&self) -> Result<std::ops::Range<usize>, Problem> {
-        for (at, node) in self.nodes.iter().enumerate() {
-            let leads = match self.kind {
+    async fn follower(&self) -> Result<std::ops::Range<usize>, Error> {
+        for (index, node) in self.nodes.iter().enumerate() {
+            let is_leader = match self.kind {
                 Kind::Roster => {
                     let endpoint: roster_client::Endpoint = node.client.parse()?;
                     let client = roster_client::Client::new(endpoint.into(), roster_client::Options::default());
@@ -237,44 +229,44 @@ impl Cluster {
                     status.header().map(etcd_client::ResponseHeader::member_id) == Some(status.leader())
                 }
             };
-            if !leads {
-                return Ok(at..at + 1);
+            if !is_leader {
+                return Ok(index..index + 1);
             }
         }
-        Err(Problem("there is no follower".into()))
+        Err(Error("no follower found".into()))
     }
 
-    /// Returns the size on disk of all nodes' data together, in bytes.
+    /// Returns the total disk usage of all nodes, in bytes.
     pub(crate) fn disk_bytes(&self) -> u64 {
-        size(&self.folder)
+        dir_size(&self.dir)
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Err(Problem(problem)) = self.read() {
-            eprintln!("bench-etcd: {problem}");
+        if let Err(Error(error)) = self.reload_nodes() {
+            eprintln!("bench-etcd: {error}");
         }
         for node in &self.nodes {
-            // If the node has exited already, this does nothing.
-            if let Err(Problem(problem)) = kill(node.pid, Signal::KILL) {
-                eprintln!("bench-etcd: {problem}");
+            // This is a no-op if the node has already exited.
+            if let Err(Error(error)) = kill(node.pid, Signal::KILL) {
+                eprintln!("bench-etcd: {error}");
             }
         }
     }
 }
 
 impl Node {
-    fn object(&self) -> Value {
+    fn to_json(&self) -> Value {
         json!({ "command": self.command, "log": self.log, "client": self.client, "pid": self.pid })
     }
 
-    fn read(object: &Value) -> Option<Self> {
+    fn from_json(object: &Value) -> Option<Self> {
         let text = |field: &str| object[field].as_str().map(str::to_owned);
-        let words = object["command"].as_array()?.iter();
+        let arguments = object["command"].as_array()?.iter();
         Some(Self {
-            command: words
-                .map(|word| word.as_str().map(str::to_owned))
+            command: arguments
+                .map(|argument| argument.as_str().map(str::to_owned))
                 .collect::<Option<_>>()?,
             log: text("log")?.into(),
             client: text("client")?,
@@ -283,12 +275,12 @@ impl Node {
     }
 }
 
-fn nodes(state: &Path) -> Result<Vec<Node>, Problem> {
-    let text = fs::read_to_string(state).when(state.display())?;
-    let value: Value = serde_json::from_str(&text).when(state.display())?;
-    let each = value.as_array().into_iter().flatten();
-    let read: Option<Vec<Node>> = each.map(Node::read).collect();
-    read.ok_or_else(|| Problem(format!("{}: invalid list of nodes", state.display())))
+fn load_nodes(state: &Path) -> Result<Vec<Node>, Error> {
+    let text = fs::read_to_string(state).context(state.display())?;
+    let value: Value = serde_json::from_str(&text).context(state.display())?;
+    let objects = value.as_array().into_iter().flatten();
+    let nodes: Option<Vec<Node>> = objects.map(Node::from_json).collect();
+    nodes.ok_or_else(|| Error(format!("{}: invalid list of nodes", state.display())))
 }
 
 /// Kills the leader and restarts it, for the failover workload
@@ -300,26 +292,25 @@ pub(crate) struct KillAndRestartArgs {
     /// Client address of the node to kill
     #[arg(long, env = "ROSTER_LEADER_ENDPOINT")]
     endpoint: String,
-    /// Time until the node is restarted, in milliseconds
+    /// Delay before restarting the node, in milliseconds
     #[arg(long, default_value_t = 2_000)]
     after_ms: u64,
 }
 
 impl KillAndRestartArgs {
-    pub(crate) fn run(self) -> Result<(), Problem> {
-        let mut nodes = nodes(&self.state)?;
+    pub(crate) fn run(self) -> Result<(), Error> {
+        let mut nodes = load_nodes(&self.state)?;
         let node = nodes.iter_mut().find(|node| node.client == self.endpoint);
-        let node =
-            node.ok_or_else(|| Problem(format!("--endpoint: {} is not a node of this cluster", self.endpoint)))?;
+        let node = node.ok_or_else(|| Error(format!("--endpoint: {} is not a node of this cluster", self.endpoint)))?;
         kill(node.pid, Signal::KILL)?;
         std::thread::sleep(Duration::from_millis(self.after_ms));
         node.pid = spawn(&node.command, &node.log)?;
-        let objects: Vec<Value> = nodes.iter().map(Node::object).collect();
-        fs::write(&self.state, Value::from(objects).to_string()).when(self.state.display())
+        let objects: Vec<Value> = nodes.iter().map(Node::to_json).collect();
+        fs::write(&self.state, Value::from(objects).to_string()).context(self.state.display())
     }
 }
 
-/// Returns the arguments with which etcd runs `node` as one of `members`.
+/// Returns the etcd command-line arguments for `node` in a cluster of `members`.
 fn etcd_arguments(node: &harness::Node, members: &[harness::Node]) -> Vec<String> {
     let Addresses { client, peer, .. } = node.addresses;
     let initial_cluster: Vec<_> = members
@@ -340,40 +331,40 @@ fn etcd_arguments(node: &harness::Node, members: &[harness::Node]) -> Vec<String
 }
 
 /// Starts a process whose output is appended to a file.
-fn spawn(command: &[String], log: &Path) -> Result<u32, Problem> {
-    let output = harness::open_log(log).when(log.display())?;
-    let (program, arguments) = command.split_first().ok_or_else(|| Problem("no command".into()))?;
+fn spawn(command: &[String], log: &Path) -> Result<u32, Error> {
+    let output = harness::open_log(log).context(log.display())?;
+    let (program, arguments) = command.split_first().ok_or_else(|| Error("no command".into()))?;
     let mut command = Command::new(program);
     command.args(arguments);
-    let child = harness::spawn(command, output.into()).when(program)?;
+    let child = harness::spawn(command, output.into()).context(program)?;
     // Only the process id is kept, because another process may kill the node and restart it.
     Ok(child.id())
 }
 
 /// Sends a signal and waits until the process has exited.
-fn kill(pid: u32, signal: Signal) -> Result<(), Problem> {
+fn kill(pid: u32, signal: Signal) -> Result<(), Error> {
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);
-    let process = process.ok_or_else(|| Problem(format!("invalid process id {pid}")))?;
+    let process = process.ok_or_else(|| Error(format!("invalid process id {pid}")))?;
     if kill_process(process, signal).is_err() {
         // The process has already exited.
         return Ok(());
     }
-    let until = Instant::now() + EXIT_TIMEOUT;
+    let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
-        // The process may be a child of this one, or of another one that doesn't wait for it.
-        let waited = waitpid(Some(process), WaitOptions::NOHANG);
-        if matches!(waited, Ok(Some(_))) || test_kill_process(process).is_err() || is_zombie(pid) {
+        // `waitpid` only works for our own children. A node spawned by another process may linger as a zombie.
+        let status = waitpid(Some(process), WaitOptions::NOHANG);
+        if matches!(status, Ok(Some(_))) || test_kill_process(process).is_err() || is_zombie(pid) {
             return Ok(());
         }
-        if Instant::now() > until {
-            return Err(Problem(format!("process {pid} does not exit")));
+        if Instant::now() > deadline {
+            return Err(Error(format!("timed out waiting for process {pid} to exit")));
         }
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
-/// Returns whether a process has exited but its parent hasn't waited for it, according to `pid (name) state …`. The
-/// main thread can exit before the others, and the ports are only free when all threads have exited.
+/// Returns true if the process is a zombie with no live threads. Checking the state alone isn't enough: the main thread
+/// can exit first, and the ports aren't released until the last thread exits.
 fn is_zombie(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").map(|(_, fields)| fields.starts_with('Z'));
@@ -381,27 +372,27 @@ fn is_zombie(pid: u32) -> bool {
     state == Some(true) && threads <= 1
 }
 
-/// Returns free loopback addresses. Their ports are below the range that the kernel uses for outgoing
-/// connections, so that a restarted node finds its ports free.
-fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, Problem> {
-    let from = 15_000 + u16::try_from(std::process::id() % 10_000)?;
-    let addresses: Vec<_> = (from..32_000)
+/// Returns free loopback addresses. The ports are below the ephemeral range, so that an outgoing connection can't take
+/// a node's port while the node restarts.
+fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, Error> {
+    let first_port = 15_000 + u16::try_from(std::process::id() % 10_000)?;
+    let addresses: Vec<_> = (first_port..32_000)
         .map(|port| SocketAddr::from(([127, 0, 0, 1], port)))
         .filter(|address| TcpListener::bind(address).is_ok())
         .take(count)
         .collect();
     if addresses.len() < count {
-        return Err(Problem("not enough free ports".into()));
+        return Err(Error("not enough free ports".into()));
     }
     Ok(addresses)
 }
 
-fn size(path: &Path) -> u64 {
+fn dir_size(path: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(path) else { return 0 };
     entries
         .flatten()
         .map(|entry| match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => size(&entry.path()),
+            Ok(metadata) if metadata.is_dir() => dir_size(&entry.path()),
             Ok(metadata) => metadata.len(),
             Err(_) => 0,
         })

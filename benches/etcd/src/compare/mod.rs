@@ -19,9 +19,9 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::{
     cluster::{Cluster, Kind},
-    plan::{Beside, ROWS, Row},
+    plan::{Baseline, ROWS, Row},
 };
-use crate::problem::{Problem, While as _};
+use crate::error::{Error, ResultExt as _};
 
 /// Runs the same workloads on clusters of Roster and etcd in turn, and prints one table
 #[derive(Args, Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct CompareArgs {
     /// Path of the etcd binary
     #[arg(long)]
     etcd: PathBuf,
-    /// Directory for the nodes' data, which is on the same disk for both
+    /// Data directory for both clusters
     #[arg(long)]
     dir: PathBuf,
     /// Number of rounds of each workload
@@ -47,64 +47,64 @@ pub(crate) struct CompareArgs {
     /// Run only Roster
     #[arg(long)]
     roster_only: bool,
-    /// File to which each result is appended, as one JSON object per line
+    /// File to append the results to, one JSON object per line
     #[arg(long)]
     results: Option<PathBuf>,
 }
 
-/// The results by workload and registry, one for each round.
+/// The per-round results, keyed by workload and registry.
 type Results = BTreeMap<(&'static str, &'static str), Vec<Value>>;
 
 impl CompareArgs {
-    pub(crate) async fn run(self) -> Result<(), Problem> {
+    pub(crate) async fn run(self) -> Result<(), Error> {
         for id in &self.only {
             if !ROWS.iter().any(|row| row.id == id) {
                 let known: Vec<&str> = ROWS.iter().map(|row| row.id).collect();
-                return Err(Problem(format!(
+                return Err(Error(format!(
                     "--only: unknown workload {id}: expected {}",
                     known.join(", ")
                 )));
             }
         }
         let mut results = Results::new();
-        let ended = tokio::select! {
-            ended = self.rounds(&mut results) => ended,
-            // Dropping the other branch also kills the cluster that it measures.
+        let outcome = tokio::select! {
+            outcome = self.run_rounds(&mut results) => outcome,
+            // An interrupt cancels `run_rounds`, which drops the current cluster and kills its nodes.
             interrupted = interrupted() => Err(match interrupted {
-                Ok(()) => Problem("interrupted: the table shows the results until then".into()),
-                Err(problem) => problem,
+                Ok(()) => Error("interrupted: results are partial".into()),
+                Err(error) => error,
             }),
         };
         println!("{}", table::table(&results));
-        ended
+        outcome
     }
 
-    fn wanted(&self, row: &Row) -> bool {
+    fn is_selected(&self, row: &Row) -> bool {
         self.only.is_empty() || self.only.iter().any(|id| id == row.id)
     }
 
-    /// Runs each workload on Roster and then on etcd, round by round, so that changes on the machine affect both.
-    async fn rounds(&self, results: &mut Results) -> Result<(), Problem> {
-        let began = Instant::now();
-        for row in ROWS.iter().filter(|row| self.wanted(row)) {
+    /// Runs each workload, alternating between Roster and etcd so that drift in machine performance affects both.
+    async fn run_rounds(&self, results: &mut Results) -> Result<(), Error> {
+        let started_at = Instant::now();
+        for row in ROWS.iter().filter(|row| self.is_selected(row)) {
             for round in 1..=self.rounds {
-                let mut sides = vec![Kind::Roster];
-                if let Beside::Etcd = row.beside
+                let mut kinds = vec![Kind::Roster];
+                if let Baseline::Etcd = row.baseline
                     && !self.roster_only
                 {
-                    sides.push(Kind::Etcd);
+                    kinds.push(Kind::Etcd);
                 }
-                for kind in sides {
-                    let minutes = began.elapsed().as_secs() / 60;
+                for kind in kinds {
+                    let minutes = started_at.elapsed().as_secs() / 60;
                     eprintln!(
                         "{minutes:3} min  {} on {}, {round} of {}",
                         row.id,
                         kind.name(),
                         self.rounds
                     );
-                    let result = self.workload(kind, row.id, row.arguments).await;
-                    let result = result.when(format_args!("{} on {}", row.id, kind.name()))?;
-                    self.keep(row.id, kind, &result)?;
+                    let result = self.run_workload(kind, row.id, row.arguments).await;
+                    let result = result.context(format_args!("{} on {}", row.id, kind.name()))?;
+                    self.save_result(row.id, kind, &result)?;
                     results.entry((row.id, kind.name())).or_default().push(result);
                 }
             }
@@ -112,31 +112,31 @@ impl CompareArgs {
         Ok(())
     }
 
-    /// Runs a workload on a new cluster, so that earlier workloads have no influence.
-    async fn workload(&self, kind: Kind, id: &str, words: &[&str]) -> Result<Value, Problem> {
-        let folder = self.dir.join(format!("{}-{id}", kind.name().to_lowercase()));
-        clear(&folder)?;
+    /// Runs a workload on a fresh cluster, to isolate it from earlier workloads.
+    async fn run_workload(&self, kind: Kind, id: &str, arguments: &[&str]) -> Result<Value, Error> {
+        let dir = self.dir.join(format!("{}-{id}", kind.name().to_lowercase()));
+        remove_dir_if_exists(&dir)?;
         let binary = match kind {
             Kind::Roster => &self.roster,
             Kind::Etcd => &self.etcd,
         };
-        let mut cluster = Cluster::start(kind, binary, folder.clone()).await?;
-        let mut result = self.drive(kind, &cluster, words).await?;
+        let mut cluster = Cluster::start(kind, binary, dir.clone()).await?;
+        let mut result = self.run_load_generator(kind, &cluster, arguments).await?;
         result["disk_bytes"] = cluster.disk_bytes().into();
-        if words.first() == Some(&"memory") {
+        if arguments.first() == Some(&"memory") {
             for (field, all) in [("restart_one_us", false), ("restart_all_us", true)] {
-                let took = cluster.restart(all).await?;
-                result[field] = u64::try_from(took.as_micros())?.into();
+                let elapsed = cluster.restart(all).await?;
+                result[field] = u64::try_from(elapsed.as_micros())?.into();
             }
         }
         drop(cluster);
-        clear(&folder)?;
+        remove_dir_if_exists(&dir)?;
         Ok(result)
     }
 
-    /// Runs the command that drives the cluster, and returns the JSON object that it prints.
-    async fn drive(&self, kind: Kind, cluster: &Cluster, words: &[&str]) -> Result<Value, Problem> {
-        let me = std::env::current_exe()?;
+    /// Runs the load generator against the cluster and returns its JSON report.
+    async fn run_load_generator(&self, kind: Kind, cluster: &Cluster, arguments: &[&str]) -> Result<Value, Error> {
+        let current_exe = std::env::current_exe()?;
         let mut command = match kind {
             Kind::Roster => {
                 let mut command = tokio::process::Command::new(&self.roster);
@@ -144,20 +144,24 @@ impl CompareArgs {
                 command
             }
             Kind::Etcd => {
-                let mut command = tokio::process::Command::new(&me);
+                let mut command = tokio::process::Command::new(&current_exe);
                 command.arg("etcd");
                 command
             }
         };
-        let workload = words.first().copied().unwrap_or_default();
-        command.args(words);
+        let workload = arguments.first().copied().unwrap_or_default();
+        command.args(arguments);
         command.args(["--endpoints", &cluster.endpoints()]);
         if !["expiry", "failover", "memory"].contains(&workload) {
             command.args(["--seconds", &self.seconds.to_string()]);
         }
         if workload == "failover" {
-            let state = cluster.state();
-            let kill = format!("exec '{}' kill-and-restart --state '{}'", me.display(), state.display());
+            let state = cluster.state_path();
+            let kill = format!(
+                "exec '{}' kill-and-restart --state '{}'",
+                current_exe.display(),
+                state.display()
+            );
             command.args(["--kill-command", &kill]);
         } else {
             command.args(["--server-pids", &cluster.pids()]);
@@ -167,13 +171,13 @@ impl CompareArgs {
             .stderr(Stdio::piped())
             .kill_on_drop(true)
             .output();
-        let output = output.await.when("cannot run the workload")?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let output = output.await.context("cannot run the workload")?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {
-            return Err(Problem(format!("{}: {}", output.status, said.trim())));
+            return Err(Error(format!("{}: {}", output.status, stderr.trim())));
         }
         let text = String::from_utf8_lossy(&output.stdout);
-        let object: Value = serde_json::from_str(text.trim()).when("invalid result")?;
+        let object: Value = serde_json::from_str(text.trim()).context("invalid result")?;
         let errors = object["errors"].as_u64().unwrap_or_default();
         if errors > 0 {
             eprintln!("         {errors} errors: {}", object["errors_by_reason"]);
@@ -181,17 +185,17 @@ impl CompareArgs {
         Ok(object)
     }
 
-    fn keep(&self, id: &str, kind: Kind, result: &Value) -> Result<(), Problem> {
+    fn save_result(&self, id: &str, kind: Kind, result: &Value) -> Result<(), Error> {
         use std::io::Write as _;
         let Some(path) = &self.results else { return Ok(()) };
         let file = fs::OpenOptions::new().append(true).create(true).open(path);
         let line = serde_json::json!({ "row": id, "of": kind.name(), "result": result });
-        writeln!(file.when(path.display())?, "{line}").when(path.display())
+        writeln!(file.context(path.display())?, "{line}").context(path.display())
     }
 }
 
 /// Waits for SIGINT, SIGTERM or SIGHUP.
-pub(crate) async fn interrupted() -> Result<(), Problem> {
+pub(crate) async fn interrupted() -> Result<(), Error> {
     let (mut term, mut hup) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
     tokio::select! {
         interrupted = tokio::signal::ctrl_c() => interrupted?,
@@ -201,9 +205,9 @@ pub(crate) async fn interrupted() -> Result<(), Problem> {
     Ok(())
 }
 
-pub(crate) fn clear(folder: &Path) -> Result<(), Problem> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).when(folder.display()),
+pub(crate) fn remove_dir_if_exists(dir: &Path) -> Result<(), Error> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error).context(dir.display()),
         _ => Ok(()),
     }
 }

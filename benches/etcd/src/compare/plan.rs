@@ -1,215 +1,215 @@
-//! The workloads that are compared, and Roster's targets.
+//! The workloads to compare and Roster's performance targets.
 
-/// A workload, with one line in the table for each figure.
+/// A workload. Each of its metrics gets one line in the table.
 pub(super) struct Row {
     /// The name for `--only`.
     pub(super) id: &'static str,
     /// The description in the table.
-    pub(super) what: &'static str,
+    pub(super) description: &'static str,
     /// The arguments of `roster bench` and `bench-etcd etcd`.
     pub(super) arguments: &'static [&'static str],
-    pub(super) beside: Beside,
-    pub(super) figures: &'static [Figure],
+    pub(super) baseline: Baseline,
+    pub(super) metrics: &'static [Metric],
 }
 
-/// The result with which Roster's is compared.
-pub(super) enum Beside {
+/// The result to compare Roster against.
+pub(super) enum Baseline {
     /// The same workload on etcd.
     Etcd,
     /// The result of another workload on etcd, because etcd has no equivalent.
     EtcdOf(&'static str),
     /// The result of another workload on Roster.
     RosterOf(&'static str),
-    /// No other result. The target is an absolute value.
+    /// No baseline. Only absolute targets apply.
     Nothing,
 }
 
-/// A figure in the results of a workload.
-pub(super) struct Figure {
+/// A metric extracted from a workload's report.
+pub(super) struct Metric {
     pub(super) name: &'static str,
     pub(super) unit: Unit,
-    /// The JSON pointer to the value in Roster's result. For a list, its mean is used.
+    /// The JSON pointer to the value in Roster's result. Arrays are averaged.
     pub(super) roster: &'static str,
-    /// The JSON pointer to the value in the other result.
+    /// The JSON pointer to the value in the baseline result.
     pub(super) other: &'static str,
-    pub(super) goal: Goal,
+    pub(super) target: Target,
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum Unit {
     PerSecond,
-    Us,
+    Micros,
     Bytes,
     Count,
 }
 
-/// Roster's target for a figure.
+/// Roster's target for a metric.
 #[derive(Clone, Copy)]
-pub(super) enum Goal {
-    /// The minimum ratio to the other value.
-    AtLeast(f64),
-    /// The maximum ratio to the other value.
-    AtMost(f64),
+pub(super) enum Target {
+    /// The minimum ratio to the baseline.
+    MinRatio(f64),
+    /// The maximum ratio to the baseline.
+    MaxRatio(f64),
     /// The maximum absolute value.
-    Within(f64),
-    /// No target. The figure is only shown.
+    AbsoluteMax(f64),
+    /// No target. The metric is informational.
     None,
 }
 
-const fn same(name: &'static str, unit: Unit, path: &'static str, goal: Goal) -> Figure {
-    Figure {
+const fn metric(name: &'static str, unit: Unit, path: &'static str, target: Target) -> Metric {
+    Metric {
         name,
         unit,
         roster: path,
         other: path,
-        goal,
+        target,
     }
 }
 
-const fn rate(goal: Goal) -> Figure {
-    same("rate", Unit::PerSecond, "/per_second", goal)
+const fn rate(target: Target) -> Metric {
+    metric("rate", Unit::PerSecond, "/per_second", target)
 }
 
-const fn p99(goal: Goal) -> Figure {
-    same("p99", Unit::Us, "/p99_us", goal)
+const fn p99(target: Target) -> Metric {
+    metric("p99", Unit::Micros, "/p99_us", target)
 }
 
-const fn cpu(goal: Goal) -> Figure {
-    same(
+const fn cpu(target: Target) -> Metric {
+    metric(
         "server CPU per operation",
-        Unit::Us,
+        Unit::Micros,
         "/server/cpu_us_per_operation",
-        goal,
+        target,
     )
 }
 
-/// The targets for figures that should be at most a third or a sixth of etcd's.
-const THIRD: Goal = Goal::AtMost(0.334);
-const SIXTH: Goal = Goal::AtMost(0.167);
+/// Targets of at most one third and one sixth of etcd's value.
+const THIRD: Target = Target::MaxRatio(0.334);
+const SIXTH: Target = Target::MaxRatio(0.167);
 
-/// All workloads, in the order in which they run.
+/// All workloads, in execution order.
 pub(super) const ROWS: &[Row] = &[
     Row {
         id: "register-1",
-        what: "register, 1 caller at the leader",
+        description: "register, 1 caller at the leader",
         arguments: &["register", "--clients", "1", "--to", "leader"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(3.0)), p99(THIRD), cpu(SIXTH)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(3.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "register-1-follower",
-        what: "register, 1 caller at a follower",
+        description: "register, 1 caller at a follower",
         arguments: &["register", "--clients", "1", "--to", "follower"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(3.0)), p99(THIRD), cpu(SIXTH)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(3.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "register-16",
-        what: "register, 16 callers",
+        description: "register, 16 callers",
         arguments: &["register", "--clients", "16"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(6.0)), p99(THIRD), cpu(SIXTH)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(6.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "register-128",
-        what: "register, 128 callers",
+        description: "register, 128 callers",
         arguments: &["register", "--clients", "128"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(8.0)), p99(THIRD), cpu(SIXTH)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(8.0)), p99(THIRD), cpu(SIXTH)],
     },
     Row {
         id: "shared-1",
-        what: "register under a shared lease, 1 caller at the leader",
+        description: "register under a shared lease, 1 caller at the leader",
         arguments: &["register-shared", "--clients", "1", "--to", "leader"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(1.5)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(1.5)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "shared-1-follower",
-        what: "register under a shared lease, 1 caller at a follower",
+        description: "register under a shared lease, 1 caller at a follower",
         arguments: &["register-shared", "--clients", "1", "--to", "follower"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(1.5)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(1.5)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "shared-16",
-        what: "register under a shared lease, 16 callers",
+        description: "register under a shared lease, 16 callers",
         arguments: &["register-shared", "--clients", "16"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(3.0)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(3.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "shared-128",
-        what: "register under a shared lease, 128 callers",
+        description: "register under a shared lease, 128 callers",
         arguments: &["register-shared", "--clients", "128"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(4.0)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "batch",
-        what: "batch-register, 100 per call, 16 callers; etcd: register, 16 callers",
+        description: "batch-register, 100 per call, 16 callers; etcd: register, 16 callers",
         arguments: &["batch-register", "--batch", "100", "--clients", "16"],
-        beside: Beside::EtcdOf("register-16"),
-        figures: &[Figure {
+        baseline: Baseline::EtcdOf("register-16"),
+        metrics: &[Metric {
             name: "instances",
             unit: Unit::PerSecond,
             roster: "/instances_per_second",
             other: "/per_second",
-            goal: Goal::AtLeast(40.0),
+            target: Target::MinRatio(40.0),
         }],
     },
     Row {
         id: "keepalive-leader",
-        what: "keep-alive at the leader, 10,000 leases, 16 streams, one id per message",
+        description: "keep-alive at the leader, 10,000 leases, 16 streams, one id per message",
         arguments: &["keepalive", "--to", "leader"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(1.0)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(1.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "keepalive-follower",
-        what: "keep-alive at followers, the same",
+        description: "keep-alive at followers, the same",
         arguments: &["keepalive", "--to", "follower"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(5.0)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(5.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "keepalive-all",
-        what: "keep-alive over all nodes, the same",
+        description: "keep-alive over all nodes, the same",
         arguments: &["keepalive", "--to", "all"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(2.0)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(2.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "keepalive-100",
-        what: "keep-alive at the leader, 100 ids per message; etcd: one id per message",
+        description: "keep-alive at the leader, 100 ids per message; etcd: one id per message",
         arguments: &["keepalive", "--to", "leader", "--ids-per-message", "100"],
-        beside: Beside::EtcdOf("keepalive-leader"),
-        figures: &[rate(Goal::AtLeast(5.0)), cpu(Goal::None)],
+        baseline: Baseline::EtcdOf("keepalive-leader"),
+        metrics: &[rate(Target::MinRatio(5.0)), cpu(Target::None)],
     },
     Row {
         id: "list-linearizable",
-        what: "list of 100, linearizable, 16 callers",
+        description: "list of 100, linearizable, 16 callers",
         arguments: &["list", "--consistency", "linearizable"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(4.0)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "list-stale",
-        what: "list of 100, stale (etcd: serializable), 16 callers",
+        description: "list of 100, stale (etcd: serializable), 16 callers",
         arguments: &["list", "--consistency", "stale"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::AtLeast(4.0)), p99(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::MinRatio(4.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "watch-none",
-        what: "16 writers without watchers",
+        description: "16 writers without watchers",
         arguments: &["watch", "--watchers", "0", "--writers", "16"],
-        beside: Beside::Etcd,
-        figures: &[rate(Goal::None), cpu(Goal::None)],
+        baseline: Baseline::Etcd,
+        metrics: &[rate(Target::None), cpu(Target::None)],
     },
     Row {
         id: "watch",
-        what: "16 writers, 1,000 watchers on 16 streams and connections",
+        description: "16 writers, 1,000 watchers on 16 streams and connections",
         arguments: &[
             "watch",
             "--watchers",
@@ -221,19 +221,19 @@ pub(super) const ROWS: &[Row] = &[
             "--connections",
             "16",
         ],
-        beside: Beside::Etcd,
-        figures: &[
-            same("delivered", Unit::PerSecond, "/per_second", Goal::AtLeast(3.0)),
-            p99(Goal::AtMost(0.5)),
-            cpu(Goal::None),
-            same("writes", Unit::PerSecond, "/write/per_second", Goal::None),
-            same("lost", Unit::Count, "/lost_events", Goal::Within(0.0)),
-            same("doubled", Unit::Count, "/doubled_events", Goal::Within(0.0)),
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric("delivered", Unit::PerSecond, "/per_second", Target::MinRatio(3.0)),
+            p99(Target::MaxRatio(0.5)),
+            cpu(Target::None),
+            metric("writes", Unit::PerSecond, "/write/per_second", Target::None),
+            metric("lost", Unit::Count, "/lost_events", Target::AbsoluteMax(0.0)),
+            metric("doubled", Unit::Count, "/doubled_events", Target::AbsoluteMax(0.0)),
         ],
     },
     Row {
         id: "watch-paced",
-        what: "100 writes a second, 1,000 watchers",
+        description: "100 writes a second, 1,000 watchers",
         arguments: &[
             "watch",
             "--watchers",
@@ -247,81 +247,111 @@ pub(super) const ROWS: &[Row] = &[
             "--connections",
             "16",
         ],
-        beside: Beside::Nothing,
-        figures: &[
-            p99(Goal::None),
-            same("lost", Unit::Count, "/lost_events", Goal::Within(0.0)),
+        baseline: Baseline::Nothing,
+        metrics: &[
+            p99(Target::None),
+            metric("lost", Unit::Count, "/lost_events", Target::AbsoluteMax(0.0)),
         ],
     },
     Row {
         id: "failover",
-        what: "the leader is killed: longest time without an acknowledgement, median of 5",
+        description: "the leader is killed: longest time without an acknowledgement, median of 5",
         arguments: &["failover", "--rounds", "5"],
-        beside: Beside::Etcd,
-        figures: &[
-            same("write", Unit::Us, "/write_gap_median_us", Goal::AtMost(0.5)),
-            same("renewal", Unit::Us, "/renewal_gap_median_us", Goal::AtMost(0.5)),
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric("write", Unit::Micros, "/write_gap_median_us", Target::MaxRatio(0.5)),
+            metric("renewal", Unit::Micros, "/renewal_gap_median_us", Target::MaxRatio(0.5)),
         ],
     },
     Row {
         id: "expiry-1000",
-        what: "1,000 leases expire at the same time: how late",
+        description: "1,000 leases expire at the same time: how late",
         arguments: &["expiry", "--leases", "1000"],
-        beside: Beside::Etcd,
-        figures: &[p99(THIRD)],
+        baseline: Baseline::Etcd,
+        metrics: &[p99(THIRD)],
     },
     Row {
         id: "expiry-10000",
-        what: "10,000 leases expire at the same time: the last one, and other clients' renewals",
+        description: "10,000 leases expire at the same time: the last one, and other clients' renewals",
         arguments: &["expiry", "--leases", "10000", "--ttl", "20s", "--within", "5m"],
-        beside: Beside::Etcd,
-        figures: &[
-            same("last expired after", Unit::Us, "/last_gone_after_us", Goal::Within(1e6)),
-            same("renewals before, p99", Unit::Us, "/renew_before/p99_us", Goal::None),
-            same(
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric(
+                "last expired after",
+                Unit::Micros,
+                "/last_gone_after_us",
+                Target::AbsoluteMax(1e6),
+            ),
+            metric(
+                "renewals before, p99",
+                Unit::Micros,
+                "/renew_before/p99_us",
+                Target::None,
+            ),
+            metric(
                 "renewals during expiry, p99",
-                Unit::Us,
+                Unit::Micros,
                 "/renew_meanwhile/p99_us",
-                Goal::None,
+                Target::None,
             ),
         ],
     },
     Row {
         id: "expiry-100000",
-        what: "100,000 leases expire at the same time",
+        description: "100,000 leases expire at the same time",
         arguments: &["expiry", "--leases", "100000", "--ttl", "60s"],
-        beside: Beside::Nothing,
-        figures: &[
-            same("last expired after", Unit::Us, "/last_gone_after_us", Goal::Within(5e6)),
-            same("renewals before, p99", Unit::Us, "/renew_before/p99_us", Goal::None),
-            same(
+        baseline: Baseline::Nothing,
+        metrics: &[
+            metric(
+                "last expired after",
+                Unit::Micros,
+                "/last_gone_after_us",
+                Target::AbsoluteMax(5e6),
+            ),
+            metric(
+                "renewals before, p99",
+                Unit::Micros,
+                "/renew_before/p99_us",
+                Target::None,
+            ),
+            metric(
                 "renewals during expiry, p99",
-                Unit::Us,
+                Unit::Micros,
                 "/renew_meanwhile/p99_us",
-                Goal::None,
+                Target::None,
             ),
         ],
     },
     Row {
         id: "memory",
-        what: "100,000 instances, each with its own lease",
+        description: "100,000 instances, each with its own lease",
         arguments: &["memory", "--instances", "100000", "--keep"],
-        beside: Beside::Etcd,
-        figures: &[
-            same(
+        baseline: Baseline::Etcd,
+        metrics: &[
+            metric(
                 "memory per instance and node",
                 Unit::Bytes,
                 "/resident_bytes_per_instance",
-                Goal::AtMost(0.35),
+                Target::MaxRatio(0.35),
             ),
-            same("on disk, all nodes", Unit::Bytes, "/disk_bytes", Goal::None),
-            same("one node's restart", Unit::Us, "/restart_one_us", Goal::AtMost(0.5)),
-            same("all nodes' restart", Unit::Us, "/restart_all_us", Goal::AtMost(0.5)),
+            metric("on disk, all nodes", Unit::Bytes, "/disk_bytes", Target::None),
+            metric(
+                "one node's restart",
+                Unit::Micros,
+                "/restart_one_us",
+                Target::MaxRatio(0.5),
+            ),
+            metric(
+                "all nodes' restart",
+                Unit::Micros,
+                "/restart_all_us",
+                Target::MaxRatio(0.5),
+            ),
         ],
     },
     Row {
         id: "watch-cost",
-        what: "16 writers with 1,000 watchers, compared with none",
+        description: "16 writers with 1,000 watchers, compared with none",
         arguments: &[
             "watch",
             "--watchers",
@@ -333,13 +363,13 @@ pub(super) const ROWS: &[Row] = &[
             "--connections",
             "16",
         ],
-        beside: Beside::RosterOf("watch-none"),
-        figures: &[Figure {
+        baseline: Baseline::RosterOf("watch-none"),
+        metrics: &[Metric {
             name: "writes",
             unit: Unit::PerSecond,
             roster: "/write/per_second",
             other: "/per_second",
-            goal: Goal::AtLeast(0.8),
+            target: Target::MinRatio(0.8),
         }],
     },
 ];

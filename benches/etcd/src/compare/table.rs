@@ -1,20 +1,20 @@
-//! The table of results: the figures of Roster and etcd, their ratio, and Roster's target.
+//! Renders the results table, which shows each metric for Roster and etcd, their ratio and Roster's target.
 
 use comfy_table::{Table, presets::ASCII_MARKDOWN};
 use serde_json::Value;
 
 use super::{
     Results,
-    plan::{Beside, Figure, Goal, ROWS, Row, Unit},
+    plan::{Baseline, Metric, ROWS, Row, Target, Unit},
 };
 
-/// The values of a figure in all rounds, in ascending order.
+/// A metric's values across all rounds, in ascending order.
 struct Values(Vec<f64>);
 
 impl Values {
-    fn of(results: Option<&Vec<Value>>, path: &str) -> Self {
-        let each = results.into_iter().flatten();
-        let mut values: Vec<f64> = each.filter_map(|result| number(result.pointer(path)?)).collect();
+    fn from_results(results: Option<&Vec<Value>>, path: &str) -> Self {
+        let rounds = results.into_iter().flatten();
+        let mut values: Vec<f64> = rounds.filter_map(|result| number(result.pointer(path)?)).collect();
         values.sort_by(f64::total_cmp);
         Self(values)
     }
@@ -55,29 +55,29 @@ impl Unit {
         let signed = |value: f64| value.round() as i64;
         match self {
             Self::PerSecond => format!("{}/s", roster_bench::measure::rate(value)),
-            Self::Us if value < 1_000.0 => format!("{value:.0} µs"),
-            Self::Us => roster_bench::measure::time(signed(value).unsigned_abs()),
+            Self::Micros if value < 1_000.0 => format!("{value:.0} µs"),
+            Self::Micros => roster_bench::measure::time(signed(value).unsigned_abs()),
             Self::Bytes => roster_bench::measure::bytes(signed(value)),
             Self::Count => format!("{value:.0}"),
         }
     }
 }
 
-impl Goal {
+impl Target {
     fn text(self, unit: Unit) -> String {
         match self {
-            Self::AtLeast(factor) => format!("≥ {factor} ×"),
-            Self::AtMost(factor) => format!("≤ {factor:.2} ×"),
-            Self::Within(most) => format!("≤ {}", unit.text(most)),
+            Self::MinRatio(factor) => format!("≥ {factor} ×"),
+            Self::MaxRatio(factor) => format!("≤ {factor:.2} ×"),
+            Self::AbsoluteMax(max) => format!("≤ {}", unit.text(max)),
             Self::None => String::new(),
         }
     }
 
     fn is_met(self, roster: f64, ratio: Option<f64>) -> Option<bool> {
         match self {
-            Self::AtLeast(factor) => ratio.map(|ratio| ratio >= factor),
-            Self::AtMost(factor) => ratio.map(|ratio| ratio <= factor),
-            Self::Within(most) => Some(roster <= most),
+            Self::MinRatio(factor) => ratio.map(|ratio| ratio >= factor),
+            Self::MaxRatio(factor) => ratio.map(|ratio| ratio <= factor),
+            Self::AbsoluteMax(max) => Some(roster <= max),
             Self::None => None,
         }
     }
@@ -89,8 +89,8 @@ pub(super) fn table(results: &Results) -> Table {
     table.load_style(ASCII_MARKDOWN);
     table.set_header(["workload", "figure", "Roster", "etcd", "ratio", "target", "met"]);
     for row in ROWS {
-        for (at, figure) in row.figures.iter().enumerate() {
-            if let Some(cells) = cells(results, row, figure, at == 0) {
+        for (index, metric) in row.metrics.iter().enumerate() {
+            if let Some(cells) = cells(results, row, metric, index == 0) {
                 table.add_row(cells);
             }
         }
@@ -98,28 +98,28 @@ pub(super) fn table(results: &Results) -> Table {
     table
 }
 
-fn cells(results: &Results, row: &Row, figure: &Figure, first: bool) -> Option<[String; 7]> {
-    let ours = Values::of(results.get(&(row.id, "Roster")), figure.roster);
+fn cells(results: &Results, row: &Row, metric: &Metric, first: bool) -> Option<[String; 7]> {
+    let ours = Values::from_results(results.get(&(row.id, "Roster")), metric.roster);
     let roster = ours.median()?;
-    let other = match row.beside {
-        Beside::Etcd => results.get(&(row.id, "etcd")),
-        Beside::EtcdOf(id) => results.get(&(id, "etcd")),
-        Beside::RosterOf(id) => results.get(&(id, "Roster")),
-        Beside::Nothing => None,
+    let other = match row.baseline {
+        Baseline::Etcd => results.get(&(row.id, "etcd")),
+        Baseline::EtcdOf(id) => results.get(&(id, "etcd")),
+        Baseline::RosterOf(id) => results.get(&(id, "Roster")),
+        Baseline::Nothing => None,
     };
-    let theirs = Values::of(other, figure.other);
+    let theirs = Values::from_results(other, metric.other);
     let ratio = theirs
         .median()
         .filter(|median| *median > 0.0)
         .map(|median| roster / median);
-    let met = figure.goal.is_met(roster, ratio);
+    let met = metric.target.is_met(roster, ratio);
     Some([
-        if first { row.what.into() } else { String::new() },
-        figure.name.into(),
-        ours.text(figure.unit),
-        theirs.text(figure.unit),
+        if first { row.description.into() } else { String::new() },
+        metric.name.into(),
+        ours.text(metric.unit),
+        theirs.text(metric.unit),
         ratio.map_or_else(|| "-".into(), |ratio| format!("{ratio:.2} ×")),
-        figure.goal.text(figure.unit),
+        metric.target.text(metric.unit),
         met.map_or("", |met| if met { "yes" } else { "NO" }).into(),
     ])
 }
@@ -137,19 +137,19 @@ mod tests {
         results.insert(("register-1", "Roster"), vec![result(900.0), result(1_100.0)]);
         results.insert(("register-1", "etcd"), vec![result(250.0)]);
         let row = &ROWS[0];
-        let rate = cells(&results, row, &row.figures[0], true).expect("measured");
+        let rate = cells(&results, row, &row.metrics[0], true).expect("measured");
         assert_eq!(rate[2], "1000/s (900/s–1100/s)");
         assert_eq!((rate[4].as_str(), rate[6].as_str()), ("4.00 ×", "yes"));
-        let p99 = cells(&results, row, &row.figures[1], false).expect("measured");
+        let p99 = cells(&results, row, &row.metrics[1], false).expect("measured");
         assert_eq!((p99[4].as_str(), p99[6].as_str()), ("1.00 ×", "NO"));
-        assert!(cells(&results, row, &row.figures[2], false).is_none(), "not measured");
+        assert!(cells(&results, row, &row.metrics[2], false).is_none(), "not measured");
     }
 
     #[test]
     fn absolute_target_needs_no_comparison() {
         assert_eq!(number(&json!([1, 2, 6])), Some(3.0));
         assert_eq!(number(&json!(null)), None);
-        assert_eq!(Goal::Within(5.0).is_met(5.0, None), Some(true));
-        assert_eq!(Goal::AtLeast(2.0).is_met(5.0, None), None);
+        assert_eq!(Target::AbsoluteMax(5.0).is_met(5.0, None), Some(true));
+        assert_eq!(Target::MinRatio(2.0).is_met(5.0, None), None);
     }
 }

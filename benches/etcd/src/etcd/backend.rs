@@ -1,4 +1,4 @@
-//! The calls that set up a run on etcd.
+//! The etcd backend, which handles setup and cleanup for a run.
 
 use std::time::Duration;
 
@@ -16,21 +16,24 @@ use tonic::transport::Channel;
 
 use super::{connection::EtcdConnection, error::with_timeout, keepalive::Renewal};
 
-/// The timeout of a call during setup.
+/// The timeout for setup calls.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An etcd cluster.
 #[derive(Clone)]
 pub(super) struct Etcd {
     endpoints: Endpoints,
-    /// The connection to the first node, which serves setup.
-    first: EtcdConnection,
+    /// The connection for setup calls, which all go to the first node.
+    setup_connection: EtcdConnection,
 }
 
 impl Etcd {
     pub(super) async fn new(endpoints: Endpoints) -> Result<Self, Failure> {
-        let first = connect(&endpoints.as_slice()[0]).await?;
-        Ok(Self { endpoints, first })
+        let setup_connection = connect(&endpoints.as_slice()[0]).await?;
+        Ok(Self {
+            endpoints,
+            setup_connection,
+        })
     }
 }
 
@@ -63,8 +66,8 @@ impl Backend for Etcd {
     }
 
     async fn grant(&self, ttl: Duration) -> Result<i64, Failure> {
-        let granted = self.first.clone().grant(ttl).await;
-        granted.map_err(|error| error.failure("grant a lease"))
+        let result = self.setup_connection.clone().grant(ttl).await;
+        result.map_err(|error| error.failure("grant a lease"))
     }
 
     async fn renew(&self, lease_ids: &[i64]) -> Result<usize, Failure> {
@@ -72,11 +75,20 @@ impl Backend for Etcd {
         for &id in lease_ids {
             requests
                 .try_send(Renewal { seq: 0, id })
-                .expect("the queue has room for all leases");
+                .expect("the queue has capacity for all leases");
         }
-        let failed = |error: CallError| error.failure("renew");
-        let responses = self.first.clone().keep_alive(queue).await.map_err(failed)?;
-        let responses: Vec<_> = responses.take(lease_ids.len()).try_collect().await.map_err(failed)?;
+        let to_failure = |error: CallError| error.failure("renew");
+        let responses = self
+            .setup_connection
+            .clone()
+            .keep_alive(queue)
+            .await
+            .map_err(to_failure)?;
+        let responses: Vec<_> = responses
+            .take(lease_ids.len())
+            .try_collect()
+            .await
+            .map_err(to_failure)?;
         Ok(responses.iter().filter(|response| response.renewed > 0).count())
     }
 
@@ -86,12 +98,12 @@ impl Backend for Etcd {
     }
 
     async fn populate(&self, service: &str, count: usize, lease_id: i64) -> Result<i64, Failure> {
-        let mut client = self.first.client.kv_client();
+        let mut client = self.setup_connection.client.kv_client();
         let mut revision = 0;
         for id in 0..count {
-            let (key, value, _) = self
-                .first
-                .registration(service, id.to_string(), None, Lease::Shared(lease_id));
+            let (key, value, _) =
+                self.setup_connection
+                    .registration(service, id.to_string(), None, Lease::Shared(lease_id));
             let put = client.put(key, value, Some(PutOptions::new().with_lease(lease_id)));
             let response = with_timeout(TIMEOUT, put).await.map_err(|error| error.failure("put"))?;
             revision = response.header().map_or(0, ResponseHeader::revision);

@@ -6,7 +6,7 @@ use etcd_client::{Client, GetOptions, PutOptions, WatchResponse};
 use futures_util::TryStreamExt as _;
 use roster_bench::{
     Failure,
-    backend::{Connection, ExpiryMessage, Lease, ListQuery, Renewed, Responses, WatchMessage},
+    backend::{Connection, ExpiryMessage, Lease, ListQuery, RenewalCounts, Responses, WatchMessage},
     measure::{CallError, Mark},
 };
 use tokio::sync::{Mutex, mpsc};
@@ -18,7 +18,7 @@ use super::{
     keys, watch,
 };
 
-/// A connection to an etcd node, for calls through the `etcd-client` crate and for direct ones.
+/// A connection to an etcd node. Renewals use the raw channel, and all other calls use the `etcd-client` crate.
 #[derive(Clone)]
 pub(super) struct EtcdConnection {
     pub(super) client: Client,
@@ -27,10 +27,10 @@ pub(super) struct EtcdConnection {
     renewals: RenewalStream,
 }
 
-/// The stream for single renewals, which stays open until an error. Each clone opens its own. The mutex is never
-/// locked; it only makes the connection `Sync`.
+/// A lazily opened keep-alive stream for single renewals, reused until it fails. Each clone opens its own stream. The
+/// mutex is never locked; it only exists to make the connection `Sync`.
 #[derive(Default)]
-struct RenewalStream(Mutex<Option<(mpsc::Sender<Renewal>, Responses<Renewed>)>>);
+struct RenewalStream(Mutex<Option<(mpsc::Sender<Renewal>, Responses<RenewalCounts>)>>);
 
 impl Clone for RenewalStream {
     fn clone(&self) -> Self {
@@ -49,27 +49,27 @@ impl EtcdConnection {
         })
     }
 
-    async fn renew_on_stream(&mut self, id: i64) -> Result<Renewed, CallError> {
+    async fn renew_on_stream(&mut self, id: i64) -> Result<RenewalCounts, CallError> {
         let renewal = Renewal { seq: 0, id };
-        let ended = || CallError::new("ENDED", "the stream is closed");
+        let closed_error = || CallError::new("ENDED", "the stream is closed");
         let (requests, mut responses) = if let Some((requests, responses)) = self.renewals.0.get_mut().take() {
-            requests.try_send(renewal).map_err(|_| ended())?;
+            requests.try_send(renewal).map_err(|_| closed_error())?;
             (requests, responses)
         } else {
             // etcd sends the response headers only after the first request.
             let (requests, queue) = mpsc::channel(1);
-            requests.try_send(renewal).map_err(|_| ended())?;
+            requests.try_send(renewal).map_err(|_| closed_error())?;
             (requests, self.keep_alive(queue).await?)
         };
-        let renewed = responses.try_next().await?.ok_or_else(ended)?;
+        let response = responses.try_next().await?.ok_or_else(closed_error)?;
         *self.renewals.0.get_mut() = Some((requests, responses));
-        Ok(renewed)
+        Ok(response)
     }
 }
 
 impl Connection for EtcdConnection {
     type Registration = (String, String, Lease);
-    type Registered = i64;
+    type RegisterResponse = i64;
     type Renewal = Renewal;
     type Changes = WatchResponse;
 
@@ -88,8 +88,8 @@ impl Connection for EtcdConnection {
         Ok(lease_id)
     }
 
-    fn lease_id(registered: i64) -> Result<i64, CallError> {
-        Ok(registered)
+    fn lease_id(response: i64) -> Result<i64, CallError> {
+        Ok(response)
     }
 
     async fn register_batch(&mut self, _: &str, _: Range<u64>, _: i64) -> Result<(), CallError> {
@@ -109,13 +109,13 @@ impl Connection for EtcdConnection {
     async fn grant(&mut self, ttl: Duration) -> Result<i64, CallError> {
         // etcd's TTLs are whole seconds. Rounding down would let leases expire early.
         let ttl_s = i64::try_from(ttl.as_millis().div_ceil(1_000)).unwrap_or(i64::MAX);
-        let granted = with_timeout(self.timeout, self.client.lease_grant(ttl_s, None)).await?;
-        Ok(granted.id())
+        let response = with_timeout(self.timeout, self.client.lease_grant(ttl_s, None)).await?;
+        Ok(response.id())
     }
 
-    async fn renew(&mut self, lease_id: i64) -> Result<Renewed, CallError> {
-        let renewed = tokio::time::timeout(self.timeout, self.renew_on_stream(lease_id)).await;
-        renewed.map_err(|_| CallError::new("NO_ANSWER", "the call timed out"))?
+    async fn renew(&mut self, lease_id: i64) -> Result<RenewalCounts, CallError> {
+        let response = tokio::time::timeout(self.timeout, self.renew_on_stream(lease_id)).await;
+        response.map_err(|_| CallError::new("NO_ANSWER", "the call timed out"))?
     }
 
     fn renewal(seq: i64, mut lease_ids: impl Iterator<Item = i64>) -> Renewal {
@@ -123,7 +123,7 @@ impl Connection for EtcdConnection {
         Renewal { seq, id }
     }
 
-    async fn keep_alive(&mut self, requests: mpsc::Receiver<Renewal>) -> Result<Responses<Renewed>, CallError> {
+    async fn keep_alive(&mut self, requests: mpsc::Receiver<Renewal>) -> Result<Responses<RenewalCounts>, CallError> {
         keepalive::open(self.channel.clone(), requests).await
     }
 
@@ -140,8 +140,8 @@ impl Connection for EtcdConnection {
     }
 
     async fn watch_expiry(&mut self, service: &str) -> Result<Responses<ExpiryMessage>, Failure> {
-        let deleted = |response: WatchResponse| response.events().iter().map(watch::deleted).collect();
-        let opened = watch::open(&mut self.client, service, 1, deleted).await;
-        opened.map_err(|error| error.failure("watch"))
+        let deleted_indexes = |response: WatchResponse| response.events().iter().map(watch::deleted_index).collect();
+        let result = watch::open(&mut self.client, service, 1, deleted_indexes).await;
+        result.map_err(|error| error.failure("watch"))
     }
 }

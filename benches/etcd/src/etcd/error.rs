@@ -1,11 +1,11 @@
-//! Converts etcd's errors into errors that are counted by reason.
+//! Converts etcd errors into [`CallError`]s.
 
 use std::time::Duration;
 
 use roster_bench::measure::CallError;
 use tonic::{Code, Status};
 
-/// Converts an error of the `etcd-client` crate into one that is counted by reason.
+/// Converts an `etcd-client` error into a [`CallError`].
 pub(super) fn client_error(error: etcd_client::Error) -> CallError {
     match error {
         etcd_client::Error::GRpcStatus(status) => status_error(&status),
@@ -13,7 +13,7 @@ pub(super) fn client_error(error: etcd_client::Error) -> CallError {
     }
 }
 
-/// Converts the error of a direct call into one that is counted by reason.
+/// Converts a gRPC status into a [`CallError`].
 pub(super) fn status_error(status: &Status) -> CallError {
     let reason = match status.code() {
         Code::Unavailable => "UNAVAILABLE",
@@ -25,13 +25,13 @@ pub(super) fn status_error(status: &Status) -> CallError {
     CallError::new(reason, format!("{:?}: {}", status.code(), status.message()))
 }
 
-/// Adds a timeout to a call. The calls to Roster have the same one.
+/// Runs an `etcd-client` call with a timeout, to match the behavior of the Roster backend.
 pub(super) async fn with_timeout<T>(
-    limit: Duration,
+    timeout: Duration,
     call: impl Future<Output = Result<T, etcd_client::Error>>,
 ) -> Result<T, CallError> {
-    match tokio::time::timeout(limit, call).await {
-        Ok(answer) => answer.map_err(client_error),
+    match tokio::time::timeout(timeout, call).await {
+        Ok(result) => result.map_err(client_error),
         Err(_) => Err(CallError::new("NO_ANSWER", "the call timed out")),
     }
 }

@@ -1,12 +1,11 @@
 //! Renews leases over a stream.
 //!
-//! In etcd, a message renews one lease. The server processes the messages of a stream one after another, so its
-//! responses arrive in the same order. A response is therefore matched with the oldest unanswered message, and its
-//! lease id is checked.
+//! In etcd, each request renews one lease, and the server responds to the requests on a stream in order. Each response
+//! is therefore matched to the oldest in-flight request, with the lease id as a sanity check.
 
 use futures_util::StreamExt as _;
 use roster_bench::{
-    backend::{Renewed, Responses},
+    backend::{RenewalCounts, Responses},
     measure::CallError,
 };
 use tokio::sync::mpsc;
@@ -16,7 +15,7 @@ use tonic_prost::ProstCodec;
 
 use super::error::status_error;
 
-/// A renewal of one lease. etcd has no `seq`, so it stays in the client.
+/// A request to renew one lease. etcd's protocol has no sequence number, so `seq` is only tracked client-side.
 #[derive(Clone, Copy)]
 pub(super) struct Renewal {
     pub(super) seq: i64,
@@ -40,12 +39,15 @@ struct KeepAliveResponse {
     ttl: i64,
 }
 
-/// Opens a stream of the method `etcdserverpb.Lease/LeaseKeepAlive`.
-pub(super) async fn open(channel: Channel, requests: mpsc::Receiver<Renewal>) -> Result<Responses<Renewed>, CallError> {
-    let (sent, unanswered) = std::sync::mpsc::channel();
+/// Opens an `etcdserverpb.Lease/LeaseKeepAlive` stream.
+pub(super) async fn open(
+    channel: Channel,
+    requests: mpsc::Receiver<Renewal>,
+) -> Result<Responses<RenewalCounts>, CallError> {
+    let (in_flight_tx, in_flight_rx) = std::sync::mpsc::channel();
     let requests = ReceiverStream::new(requests).map(move |renewal| {
-        // This fails only if the responses are no longer read.
-        let _ = sent.send(renewal);
+        // This fails only if the response stream has been dropped.
+        let _ = in_flight_tx.send(renewal);
         KeepAliveRequest { id: renewal.id }
     });
     let mut grpc = Grpc::new(channel);
@@ -53,14 +55,14 @@ pub(super) async fn open(channel: Channel, requests: mpsc::Receiver<Renewal>) ->
         .await
         .map_err(|error| CallError::new("UNREACHABLE", error.to_string()))?;
     let path = PathAndQuery::from_static("/etcdserverpb.Lease/LeaseKeepAlive");
-    let opened = grpc
+    let result = grpc
         .streaming(tonic::Request::new(requests), path, ProstCodec::default())
         .await;
-    let responses = opened.map_err(|status| status_error(&status))?.into_inner();
+    let responses = result.map_err(|status| status_error(&status))?.into_inner();
     let responses = responses.map(move |response| {
         let KeepAliveResponse { id, ttl } = response.map_err(|status| status_error(&status))?;
-        match unanswered.try_recv() {
-            Ok(renewal) if renewal.id == id => Ok(Renewed {
+        match in_flight_rx.try_recv() {
+            Ok(renewal) if renewal.id == id => Ok(RenewalCounts {
                 seq: renewal.seq,
                 renewed: (ttl > 0).into(),
                 not_found: (ttl <= 0).into(),

@@ -10,12 +10,12 @@ pub(super) fn instance(service: &str, id: impl std::fmt::Display) -> String {
     format!("/registry/default/{service}/{id}")
 }
 
-/// Returns the value of an instance as JSON, the usual format of registries on etcd.
+/// Encodes an instance as JSON, as etcd-based registries typically do.
 pub(super) fn value(version: &str) -> String {
     format!(r#"{{"address":"10.1.2.3","ports":[{{"name":"http","number":8080}}],"zone":"z1","version":"{version}"}}"#)
 }
 
-/// Returns the version in a value.
+/// Extracts the `version` field from a JSON-encoded instance.
 pub(super) fn version(value: &str) -> Option<&str> {
     let (_, rest) = value.split_once(r#""version":""#)?;
     rest.split('"').next()

@@ -1,7 +1,7 @@
 //! Runs one workload against an etcd cluster.
 //!
-//! Each workload uses etcd as service registries do: a registration grants a lease and puts a key under it, a list is a
-//! range over a prefix, and a watch covers a prefix. Calls go through the `etcd-client` crate, except for renewals:
+//! Each workload uses etcd as service registries do: a registration grants a lease and attaches a key to it, a list is
+//! a range over a prefix, and a watch covers a prefix. Calls go through the `etcd-client` crate, except for renewals:
 //! etcd can renew many leases on one stream, but the crate can't.
 
 mod backend;
@@ -17,7 +17,7 @@ use roster_bench::{Console, Session, Workload, measure::Report};
 use roster_client::Endpoints;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::problem::Problem;
+use crate::error::Error;
 
 /// Runs a workload against an etcd cluster, and prints the same JSON object as `roster bench -o json`
 #[derive(Args, Debug)]
@@ -30,7 +30,7 @@ pub(crate) struct EtcdArgs {
 }
 
 impl EtcdArgs {
-    pub(crate) async fn run(self) -> Result<(), Problem> {
+    pub(crate) async fn run(self) -> Result<(), Error> {
         let endpoints = self
             .endpoints
             .ok_or("--endpoints: expected the client addresses of the nodes")?;
@@ -56,8 +56,8 @@ impl Console for JsonConsole {
         eprintln!("{text}");
     }
 
-    fn progress(&mut self, text: &str, forced: bool) {
-        if forced {
+    fn progress(&mut self, text: &str, force: bool) {
+        if force {
             self.note(text);
         }
     }

@@ -9,7 +9,7 @@ use roster_bench::{
 
 use super::{error::client_error, keys};
 
-/// Opens `count` watches of a service on one stream, and waits until each has started.
+/// Opens `count` watches for a service on a single stream, and waits until each has started.
 pub(super) async fn open<T: 'static>(
     client: &mut Client,
     service: &str,
@@ -45,14 +45,14 @@ pub(super) async fn open<T: 'static>(
     Ok(messages.boxed())
 }
 
-/// Returns the mark in the value of a put.
+/// Extracts the [`Mark`] from a put event.
 pub(super) fn mark(event: &Event) -> Option<Mark> {
     let put = event.kv().filter(|_| event.event_type() == EventType::Put)?;
     Mark::read(keys::version(put.value_str().ok()?)?.as_bytes())
 }
 
-/// Returns the number of a deleted instance.
-pub(super) fn deleted(event: &Event) -> Option<usize> {
+/// Extracts the instance index from a delete event.
+pub(super) fn deleted_index(event: &Event) -> Option<usize> {
     let deleted = event.kv().filter(|_| event.event_type() == EventType::Delete)?;
     deleted.key_str().ok()?.rsplit('/').next()?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! The load of a scale run: renewals, writes, lists and watches.
+//! Generates the load for the scale benchmark: renewals, writes, lists and watches.
 
 use std::{
     collections::BTreeMap,
@@ -22,18 +22,18 @@ use tokio::{
 };
 
 use super::samples::{Kind, Samples};
-use crate::problem::{Problem, While as _};
+use crate::error::{Error, ResultExt as _};
 
 /// The TTL of the leases, which is Roster's default. Each lease is renewed three times per TTL.
 pub(super) const TTL: Duration = Duration::from_secs(15);
 /// The number of leases that each message renews.
-const RENEWED_AT_ONCE: usize = 100;
-/// The prefix of the names of the services whose instances are kept alive.
-const SERVICE: &str = "service-";
-/// The metadata key for the time at which an update was sent, in microseconds since the Unix epoch.
-const SENT: &str = "sent";
+const RENEWAL_BATCH_SIZE: usize = 100;
+/// The name prefix of the services that the benchmark keeps alive.
+const SERVICE_PREFIX: &str = "service-";
+/// The metadata key that holds an update's send time, in microseconds since the Unix epoch.
+const SENT_AT_KEY: &str = "sent";
 
-/// The state that all tasks of the load share.
+/// The state shared by all load tasks.
 pub(super) struct Load {
     pub(super) client: Client,
     pub(super) samples: Samples,
@@ -41,31 +41,31 @@ pub(super) struct Load {
     /// The number of instances per service.
     pub(super) per_service: usize,
     pub(super) services: usize,
-    /// The number of services that are watched, each by one watcher. They are the first ones.
-    pub(super) watched: usize,
+    /// Services `0..watched_services` have one watcher each.
+    pub(super) watched_services: usize,
     /// The number of renewals whose lease no longer existed.
     pub(super) not_found: AtomicU64,
-    /// The number of instances that have expired although they were kept alive, as seen by the watcher of all services.
+    /// The number of instances that expired despite being renewed, as observed by [`Self::watch_all`].
     pub(super) expired: AtomicU64,
     /// The number of failed calls by kind and error.
-    pub(super) failed: Mutex<BTreeMap<String, u64>>,
+    pub(super) error_counts: Mutex<BTreeMap<String, u64>>,
 }
 
-/// Returns the interval of task `number` out of `count`. The tasks are evenly spread, so that a slow moment affects
-/// only some of them, and a p99 doesn't depend on a single moment.
-fn staggered_interval(number: usize, count: usize, every: Duration) -> Interval {
-    let behind = every.mul_f64(number as f64 / count as f64);
-    interval_at(tokio::time::Instant::now() + behind, every)
+/// Returns the ticker for task `index` out of `count`. Tasks are staggered evenly, so that one brief stall doesn't hit
+/// all of them at once and skew the p99.
+fn staggered_interval(index: usize, count: usize, period: Duration) -> Interval {
+    let offset = period.mul_f64(index as f64 / count as f64);
+    interval_at(tokio::time::Instant::now() + offset, period)
 }
 
-pub(super) fn service(number: usize) -> String {
-    format!("{SERVICE}{number}")
+pub(super) fn service(index: usize) -> String {
+    format!("{SERVICE_PREFIX}{index}")
 }
 
-pub(super) fn key(service_number: usize, number: usize) -> v1::InstanceKey {
+pub(super) fn key(service_index: usize, index: usize) -> v1::InstanceKey {
     v1::InstanceKey {
-        service: service(service_number),
-        id: format!("i-{number}"),
+        service: service(service_index),
+        id: format!("i-{index}"),
         ..Default::default()
     }
 }
@@ -77,98 +77,102 @@ fn selector(scope: v1::selector::Scope) -> v1::Selector {
     }
 }
 
-fn of_service(number: usize) -> v1::Selector {
+fn service_selector(index: usize) -> v1::Selector {
     selector(v1::selector::Scope::Services(v1::Services {
-        names: vec![service(number)],
+        names: vec![service(index)],
     }))
 }
 
 fn unix_us() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
 }
 
 impl Load {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
-    fn failed(&self, what: &str, why: &str) {
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        *failed.entry(format!("{what}: {why}")).or_default() += 1;
+    fn record_error(&self, operation: &str, reason: &str) {
+        let mut error_counts = self.error_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        *error_counts.entry(format!("{operation}: {reason}")).or_default() += 1;
     }
 
     /// Renews a share of the leases three times per TTL until the load stops.
-    pub(super) async fn keep(self: Arc<Self>, (number, count): (usize, usize), leases: Arc<Mutex<Vec<i64>>>) {
-        let mut rounds = staggered_interval(number, count, TTL / 3);
-        while self.goes_on() {
+    pub(super) async fn keep_alive(self: Arc<Self>, (index, count): (usize, usize), leases: Arc<Mutex<Vec<i64>>>) {
+        let mut rounds = staggered_interval(index, count, TTL / 3);
+        while self.is_running() {
             rounds.tick().await;
             let ids = leases.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            // Spread the messages over the time until the next round, like the renewals of many owners.
-            let parts = ids.chunks(RENEWED_AT_ONCE);
-            let mut pause = interval((TTL / 3) * 9 / 10 / u32::try_from(parts.len().max(1)).unwrap_or(u32::MAX));
-            for part in parts {
-                pause.tick().await;
-                self.renew(part.to_vec()).await;
+            // Spread the renewals across the round to simulate many independent clients.
+            let batches = ids.chunks(RENEWAL_BATCH_SIZE);
+            let mut ticker = interval((TTL / 3) * 9 / 10 / u32::try_from(batches.len().max(1)).unwrap_or(u32::MAX));
+            for batch in batches {
+                ticker.tick().await;
+                self.renew(batch.to_vec()).await;
             }
         }
     }
 
     async fn renew(&self, mut ids: Vec<i64>) {
-        let until = Instant::now() + TTL / 2;
-        while !ids.is_empty() && Instant::now() < until {
-            let sent = Instant::now();
+        let deadline = Instant::now() + TTL / 2;
+        while !ids.is_empty() && Instant::now() < deadline {
+            let sent_at = Instant::now();
             match self.client.renew(ids.clone()).await {
-                Ok(answer) => {
-                    self.samples.add(Kind::Renew, sent);
-                    let of = |outcome: Outcome| {
-                        let results = answer.results.iter().filter(move |result| result.outcome() == outcome);
+                Ok(response) => {
+                    self.samples.add(Kind::Renew, sent_at);
+                    let ids_with = |outcome: Outcome| {
+                        let results = response
+                            .results
+                            .iter()
+                            .filter(move |result| result.outcome() == outcome);
                         results.map(|result| result.lease_id)
                     };
-                    let gone = of(Outcome::NotFound).count() as u64;
-                    self.not_found.fetch_add(gone, Ordering::Relaxed);
-                    // These renewals weren't committed in time, so send them again.
-                    ids = of(Outcome::Unconfirmed).collect();
+                    let count = ids_with(Outcome::NotFound).count() as u64;
+                    self.not_found.fetch_add(count, Ordering::Relaxed);
+                    // Retry the renewals that weren't committed in time.
+                    ids = ids_with(Outcome::Unconfirmed).collect();
                     if !ids.is_empty() {
-                        self.failed("renewals sent again", "not confirmed in time");
+                        self.record_error("renewal retried", "not confirmed in time");
                     }
                 }
-                Err(error) => self.failed("renewal", &error.to_string()),
+                Err(error) => self.record_error("renewal", &error.to_string()),
             }
         }
     }
 
-    /// Updates instances, and registers and deregisters one of its own, at a fixed rate.
-    pub(super) async fn write(self: Arc<Self>, (number, count): (usize, usize), every: Duration) {
-        let mut pace = staggered_interval(number, count, every);
-        let mut own = 0_u64;
-        while self.goes_on() {
-            pace.tick().await;
-            let sent = Instant::now();
-            own += 1;
-            let done = match own % 4 {
-                1 => self.register(number).await,
-                2 => self.deregister(number).await,
+    /// Writes at a fixed rate. Each cycle registers and deregisters the writer's own instance, then updates two random
+    /// instances.
+    pub(super) async fn write(self: Arc<Self>, (index, count): (usize, usize), period: Duration) {
+        let mut ticker = staggered_interval(index, count, period);
+        let mut writes = 0_u64;
+        while self.is_running() {
+            ticker.tick().await;
+            let sent_at = Instant::now();
+            writes += 1;
+            let result = match writes % 4 {
+                1 => self.register(index).await,
+                2 => self.deregister(index).await,
                 _ => self.update().await,
             };
-            match done {
-                Ok(()) => self.samples.add(Kind::Write, sent),
-                Err(error) => self.failed("write", &error.to_string()),
+            match result {
+                Ok(()) => self.samples.add(Kind::Write, sent_at),
+                Err(error) => self.record_error("write", &error.to_string()),
             }
         }
     }
 
-    fn own_key(number: usize) -> v1::InstanceKey {
+    fn own_key(index: usize) -> v1::InstanceKey {
         v1::InstanceKey {
             service: "writers".into(),
-            id: format!("w-{number}"),
+            id: format!("w-{index}"),
             ..Default::default()
         }
     }
 
-    async fn register(&self, number: usize) -> Result<(), roster_client::Error> {
+    async fn register(&self, index: usize) -> Result<(), roster_client::Error> {
         let request = v1::RegisterRequest {
-            instance: Some(sample(Self::own_key(number))),
+            instance: Some(sample(Self::own_key(index))),
             hold: Some(v1::register_request::Hold::OwnLease(v1::OwnLease {
                 ttl: Some(duration_to_proto(Duration::from_secs(60))),
             })),
@@ -177,123 +181,131 @@ impl Load {
         self.client.register(request).await.map(drop)
     }
 
-    async fn deregister(&self, number: usize) -> Result<(), roster_client::Error> {
+    async fn deregister(&self, index: usize) -> Result<(), roster_client::Error> {
         let request = v1::DeregisterRequest {
-            key: Some(Self::own_key(number)),
+            key: Some(Self::own_key(index)),
             ..Default::default()
         };
         self.client.deregister(request).await.map(drop)
     }
 
-    /// Updates a random instance. Half of the updates are to watched services.
+    /// Updates a random instance. At least half of the updates go to watched services.
     async fn update(&self) -> Result<(), roster_client::Error> {
-        let (service, number) = {
-            let mut chance = rand::rng();
-            let services = if chance.random() { self.watched } else { self.services };
-            let service = chance.random_range(0..services);
-            (service, chance.random_range(0..self.per_service))
+        let (service, index) = {
+            let mut rng = rand::rng();
+            let services = if rng.random() {
+                self.watched_services
+            } else {
+                self.services
+            };
+            let service = rng.random_range(0..services);
+            (service, rng.random_range(0..self.per_service))
         };
         let request = v1::UpdateRequest {
-            key: Some(key(service, number)),
-            set_metadata: [(SENT.to_owned(), unix_us().to_string())].into(),
+            key: Some(key(service, index)),
+            set_metadata: [(SENT_AT_KEY.to_owned(), unix_us().to_string())].into(),
             ..Default::default()
         };
         self.client.update(request).await.map(drop)
     }
 
     /// Lists random services at a fixed rate, alternating between stale and linearizable lists.
-    pub(super) async fn list(self: Arc<Self>, (number, count): (usize, usize), every: Duration) {
-        let mut pace = staggered_interval(number, count, every);
+    pub(super) async fn list(self: Arc<Self>, (index, count): (usize, usize), period: Duration) {
+        let mut ticker = staggered_interval(index, count, period);
         let mut stale = false;
-        while self.goes_on() {
-            pace.tick().await;
+        while self.is_running() {
+            ticker.tick().await;
             stale = !stale;
-            let number = rand::rng().random_range(0..self.services);
+            let service_index = rand::rng().random_range(0..self.services);
             let kind = if stale { Kind::ListStale } else { Kind::List };
-            let sent = Instant::now();
-            match self.client.list(list(number, stale)).await {
-                Ok(answer) if answer.instances.len() == self.per_service => self.samples.add(kind, sent),
-                Ok(answer) => self.failed("list", &format!("{} instances", answer.instances.len())),
-                Err(error) => self.failed("list", &error.to_string()),
+            let sent_at = Instant::now();
+            match self.client.list(list_request(service_index, stale)).await {
+                Ok(response) if response.instances.len() == self.per_service => self.samples.add(kind, sent_at),
+                Ok(response) => self.record_error("list", &format!("{} instances", response.instances.len())),
+                Err(error) => self.record_error("list", &error.to_string()),
             }
         }
     }
 
-    /// Watches one service. At the end, the watcher's view must be equal to a list.
-    pub(super) async fn watch(self: Arc<Self>, number: usize) -> Result<(), Problem> {
+    /// Watches one service until the load stops, then verifies the watcher's view against a linearizable list.
+    pub(super) async fn watch(self: Arc<Self>, index: usize) -> Result<(), Error> {
         let request = v1::WatchRequest {
-            selector: Some(of_service(number)),
+            selector: Some(service_selector(index)),
             ..Default::default()
         };
         let mut watcher = Watcher::new(self.client.clone(), request);
-        while self.goes_on() {
+        while self.is_running() {
             let Ok(event) = tokio::time::timeout(Duration::from_secs(1), watcher.next()).await else {
                 continue;
             };
-            if let WatchEvent::Step(step) = event.when("a watch failed")?
+            if let WatchEvent::Step(step) = event.context("a watch failed")?
                 && !step.snapshot
             {
-                for sent in step.changes().filter_map(sent) {
-                    let took = Duration::from_micros(unix_us().saturating_sub(sent));
-                    // If the wall clock was set, this can be longer than the machine has been running.
-                    if let Some(sent) = Instant::now().checked_sub(took) {
-                        self.samples.add(Kind::Watch, sent);
+                for sent_us in step.changes().filter_map(send_time_us) {
+                    let latency = Duration::from_micros(unix_us().saturating_sub(sent_us));
+                    // The subtraction can underflow if the wall clock has jumped.
+                    if let Some(sent_at) = Instant::now().checked_sub(latency) {
+                        self.samples.add(Kind::Watch, sent_at);
                     }
                 }
             }
         }
-        self.compare(number, watcher).await
+        self.verify_view(index, watcher).await
     }
 
-    async fn compare(&self, number: usize, mut watcher: Watcher) -> Result<(), Problem> {
-        let listed = self.client.list(list(number, false)).await?;
+    async fn verify_view(&self, index: usize, mut watcher: Watcher) -> Result<(), Error> {
+        let response = self.client.list(list_request(index, false)).await?;
         let revision = |position: Option<&v1::Position>| position.map_or(0, |position| position.revision);
-        let wanted = revision(listed.position.as_ref());
-        let until = tokio::time::Instant::now() + Duration::from_secs(30);
-        while revision(watcher.position()) < wanted {
-            let next = tokio::time::timeout_at(until, watcher.next()).await;
-            next.when("a watcher did not catch up")?.when("a watch failed")?;
+        let target_revision = revision(response.position.as_ref());
+        let deadline = tokio::time::Instant::now() + Duration::from_secs(30);
+        while revision(watcher.position()) < target_revision {
+            let next = tokio::time::timeout_at(deadline, watcher.next()).await;
+            next.context("a watcher did not catch up")?.context("a watch failed")?;
         }
-        let seen: BTreeMap<String, i64> = watcher.view().instances().map(|one| id_and_revision(one)).collect();
-        let there: BTreeMap<String, i64> = listed.instances.iter().map(id_and_revision).collect();
-        if seen == there {
+        let actual: BTreeMap<String, i64> = watcher
+            .view()
+            .instances()
+            .map(|instance| id_and_revision(instance))
+            .collect();
+        let expected: BTreeMap<String, i64> = response.instances.iter().map(id_and_revision).collect();
+        if actual == expected {
             return Ok(());
         }
-        Err(Problem(format!(
-            "service {number}: the {} instances of a watcher differ from the {} in a list",
-            seen.len(),
-            there.len()
+        Err(Error(format!(
+            "service {index}: watcher's view ({} instances) differs from list result ({} instances)",
+            actual.len(),
+            expected.len()
         )))
     }
 
-    /// Watches all services, and counts the instances that expire although they are kept alive.
-    pub(super) async fn watch_all(self: Arc<Self>) -> Result<(), Problem> {
+    /// Watches all services, and counts the instances that expire despite being renewed.
+    pub(super) async fn watch_all(self: Arc<Self>) -> Result<(), Error> {
         let request = v1::WatchRequest {
             selector: Some(selector(v1::selector::Scope::AllServices(true))),
             ..Default::default()
         };
         let mut watcher = Watcher::new(self.client.clone(), request).without_view();
-        while self.goes_on() {
+        while self.is_running() {
             let Ok(event) = tokio::time::timeout(Duration::from_secs(1), watcher.next()).await else {
                 continue;
             };
-            if let WatchEvent::Step(step) = event.when("the watch of all services failed")? {
-                let gone = step.changes().filter(|change| is_false_expiry(change)).count() as u64;
-                self.expired.fetch_add(gone, Ordering::Relaxed);
+            if let WatchEvent::Step(step) = event.context("the watch of all services failed")? {
+                let count = step.changes().filter(|change| is_false_expiry(change)).count() as u64;
+                self.expired.fetch_add(count, Ordering::Relaxed);
             }
         }
         Ok(())
     }
 }
 
-fn list(number: usize, stale: bool) -> v1::ListRequest {
+fn list_request(index: usize, stale: bool) -> v1::ListRequest {
     let consistency = if stale {
         v1::read_options::Consistency::Stale
     } else {
         v1::read_options::Consistency::Linearizable
     };
     v1::ListRequest {
-        selector: Some(of_service(number)),
+        selector: Some(service_selector(index)),
         read: Some(v1::ReadOptions {
             consistency: consistency.into(),
             ..Default::default()
@@ -303,40 +315,40 @@ fn list(number: usize, stale: bool) -> v1::ListRequest {
     }
 }
 
-/// Returns whether the change is the expiry of an instance that is kept alive. The instances that measurements have
-/// left expire as intended.
+/// Returns true if the change expires an instance that is being kept alive. Instances left behind by `roster bench` are
+/// expected to expire and are ignored.
 fn is_false_expiry(change: &v1::Change) -> bool {
-    let kept = |key: &v1::InstanceKey| key.service.starts_with(SERVICE);
-    change.reason() == v1::change::Reason::Expired && change.removed.as_ref().is_some_and(kept)
+    let is_kept_alive = |key: &v1::InstanceKey| key.service.starts_with(SERVICE_PREFIX);
+    change.reason() == v1::change::Reason::Expired && change.removed.as_ref().is_some_and(is_kept_alive)
 }
 
-fn sent(change: &v1::Change) -> Option<u64> {
-    change.instance.as_ref()?.metadata.get(SENT)?.parse().ok()
+fn send_time_us(change: &v1::Change) -> Option<u64> {
+    change.instance.as_ref()?.metadata.get(SENT_AT_KEY)?.parse().ok()
 }
 
-fn id_and_revision(one: &v1::Instance) -> (String, i64) {
-    (one.key.clone().unwrap_or_default().id, one.mod_revision)
+fn id_and_revision(instance: &v1::Instance) -> (String, i64) {
+    (instance.key.clone().unwrap_or_default().id, instance.mod_revision)
 }
 
-/// Registers the instances of a range of services, with `per_lease` instances under each lease. The keepers receive
-/// each lease as soon as it is granted.
+/// Registers the instances of `services`, with `per_lease` instances per lease. Leases are added to `lease_shards`
+/// immediately, so that the renewal tasks keep it alive during the fill.
 pub(super) async fn fill(
     client: &Client,
     services: std::ops::Range<usize>,
     per_service: usize,
     per_lease: usize,
-    keepers: &[Arc<Mutex<Vec<i64>>>],
-) -> Result<(), Problem> {
+    lease_shards: &[Arc<Mutex<Vec<i64>>>],
+) -> Result<(), Error> {
     let services = Arc::new(Mutex::new(services));
     let mut tasks = JoinSet::new();
-    for number in 0..64 {
+    for index in 0..64 {
         let (client, services) = (client.clone(), services.clone());
-        let keeper = keepers[number % keepers.len()].clone();
+        let shard = lease_shards[index % lease_shards.len()].clone();
         tasks.spawn(async move {
             loop {
                 let next = services.lock().unwrap_or_else(PoisonError::into_inner).next();
                 let Some(service) = next else {
-                    return Ok::<_, Problem>(());
+                    return Ok::<_, Error>(());
                 };
                 for first in (0..per_service).step_by(per_lease) {
                     let lease = client.grant_lease(v1::GrantLeaseRequest {
@@ -346,24 +358,24 @@ pub(super) async fn fill(
                     });
                     let lease_id = lease
                         .await
-                        .when("cannot grant a lease")?
+                        .context("cannot grant a lease")?
                         .lease
                         .unwrap_or_default()
                         .lease_id;
-                    keeper.lock().unwrap_or_else(PoisonError::into_inner).push(lease_id);
-                    let numbers = first..(first + per_lease).min(per_service);
+                    shard.lock().unwrap_or_else(PoisonError::into_inner).push(lease_id);
+                    let indexes = first..(first + per_lease).min(per_service);
                     let batch = client.batch_register(v1::BatchRegisterRequest {
-                        instances: numbers.map(|number| sample(key(service, number))).collect(),
+                        instances: indexes.map(|index| sample(key(service, index))).collect(),
                         hold: Some(v1::batch_register_request::Hold::LeaseId(lease_id)),
                         ..Default::default()
                     });
-                    batch.await.when("cannot register a batch")?;
+                    batch.await.context("cannot register a batch")?;
                 }
             }
         });
     }
-    while let Some(done) = tasks.join_next().await {
-        done??;
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ pub(super) enum Kind {
     ListStale,
     /// A message that renews 100 leases.
     Renew,
-    /// The delivery of an update to a watcher, from the sending of the update on.
+    /// The delivery of an update to a watcher, timed from when the update was sent.
     Watch,
 }
 
@@ -38,67 +38,71 @@ impl Kind {
 
 /// A period of time.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Span {
+pub(super) struct TimeRange {
     pub(super) from: Instant,
     pub(super) to: Instant,
 }
 
-impl Span {
+impl TimeRange {
     fn overlaps(self, other: Self) -> bool {
         self.from < other.to && other.from < self.to
     }
 
-    pub(super) fn length(self) -> Duration {
+    pub(super) fn duration(self) -> Duration {
         self.to - self.from
     }
 }
 
 /// The measured calls.
 #[derive(Debug, Default)]
-pub(super) struct Samples(Mutex<Vec<(Kind, Span)>>);
+pub(super) struct Samples(Mutex<Vec<(Kind, TimeRange)>>);
 
 impl Samples {
     pub(super) fn add(&self, kind: Kind, from: Instant) {
-        let span = Span {
+        let range = TimeRange {
             from,
             to: Instant::now(),
         };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push((kind, span));
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push((kind, range));
     }
 
     pub(super) fn count(&self, kind: Kind) -> usize {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.iter().filter(|(of, _)| *of == kind).count()
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.iter().filter(|(sample_kind, _)| *sample_kind == kind).count()
     }
 
-    /// Returns the latencies in microseconds of the calls that overlap one of the spans, and of those that don't.
-    pub(super) fn split_by_overlap(&self, kind: Kind, spans: &[Span]) -> (Histogram<u64>, Histogram<u64>) {
+    /// Returns two latency histograms, in microseconds: one for calls that overlap any of `ranges`, and one for the
+    /// rest.
+    pub(super) fn split_by_overlap(&self, kind: Kind, ranges: &[TimeRange]) -> (Histogram<u64>, Histogram<u64>) {
         let empty = || Histogram::<u64>::new(3).expect("three digits are a valid precision");
-        let (mut during, mut besides) = (empty(), empty());
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        for (_, call) in all.iter().filter(|(of, _)| *of == kind) {
-            let us = u64::try_from(call.length().as_micros()).unwrap_or(u64::MAX);
-            let times = if spans.iter().any(|span| span.overlaps(*call)) {
+        let (mut during, mut outside) = (empty(), empty());
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for (_, call) in samples.iter().filter(|(sample_kind, _)| *sample_kind == kind) {
+            let us = u64::try_from(call.duration().as_micros()).unwrap_or(u64::MAX);
+            let latencies = if ranges.iter().any(|range| range.overlaps(*call)) {
                 &mut during
             } else {
-                &mut besides
+                &mut outside
             };
-            times.record(us).expect("the histogram resizes itself");
+            latencies.record(us).expect("the histogram resizes itself");
         }
-        (during, besides)
+        (during, outside)
     }
 
     /// Returns the `count` slowest calls, the slowest first.
-    pub(super) fn slowest(&self, kind: Kind, count: usize) -> Vec<Span> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut spans: Vec<Span> = all
+    pub(super) fn slowest(&self, kind: Kind, count: usize) -> Vec<TimeRange> {
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ranges: Vec<TimeRange> = samples
             .iter()
-            .filter(|(of, _)| *of == kind)
-            .map(|(_, span)| *span)
+            .filter(|(sample_kind, _)| *sample_kind == kind)
+            .map(|(_, range)| *range)
             .collect();
-        spans.sort_by_key(|span| std::cmp::Reverse(span.length()));
-        spans.truncate(count);
-        spans
+        ranges.sort_by_key(|range| std::cmp::Reverse(range.duration()));
+        ranges.truncate(count);
+        ranges
     }
 }
 
@@ -109,31 +113,31 @@ mod tests {
     #[test]
     fn calls_are_split_by_overlap() {
         let samples = Samples::default();
-        let begin = Instant::now();
-        samples.add(Kind::Write, begin);
-        let all = Span {
-            from: begin,
+        let start = Instant::now();
+        samples.add(Kind::Write, start);
+        let all = TimeRange {
+            from: start,
             to: Instant::now() + Duration::from_secs(1),
         };
-        let before = Span {
-            from: begin - Duration::from_secs(1),
-            to: begin,
+        let before = TimeRange {
+            from: start - Duration::from_secs(1),
+            to: start,
         };
-        let counts = |spans: &[Span]| {
-            let (during, besides) = samples.split_by_overlap(Kind::Write, spans);
-            (during.len(), besides.len())
+        let counts = |ranges: &[TimeRange]| {
+            let (during, outside) = samples.split_by_overlap(Kind::Write, ranges);
+            (during.len(), outside.len())
         };
         assert_eq!(counts(&[before, all]), (1, 0));
         assert_eq!(counts(&[before]), (0, 1));
         assert_eq!(samples.split_by_overlap(Kind::List, &[all]).0.len(), 0);
-        samples.add(Kind::Watch, begin - Duration::from_secs(2));
-        let times = samples.split_by_overlap(Kind::Watch, &[]).1;
-        assert!(times.value_at_quantile(0.99) >= 2_000_000, "{times:?}");
+        samples.add(Kind::Watch, start - Duration::from_secs(2));
+        let latencies = samples.split_by_overlap(Kind::Watch, &[]).1;
+        assert!(latencies.value_at_quantile(0.99) >= 2_000_000, "{latencies:?}");
         assert_eq!((samples.count(Kind::Write), samples.count(Kind::List)), (1, 0));
-        samples.add(Kind::Watch, begin - Duration::from_secs(4));
+        samples.add(Kind::Watch, start - Duration::from_secs(4));
         let slowest = samples.slowest(Kind::Watch, 1);
         assert!(
-            matches!(&slowest[..], [span] if span.length() >= Duration::from_secs(4)),
+            matches!(&slowest[..], [range] if range.duration() >= Duration::from_secs(4)),
             "{slowest:?}"
         );
     }

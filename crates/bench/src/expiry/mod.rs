@@ -22,7 +22,7 @@ use crate::{
     backend::{Backend, Connection as _, ExpiryMessage, Lease, Responses},
     clients::{ClientCore, NodeConnections, Renewer, Writer},
     measure::{
-        Fact, GapTracker, LiveCounters, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
+        GapTracker, LiveCounters, Metric, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
     },
     options::{CommonArgs, TTL_MAX, parse_delay, parse_leases, parse_tasks, parse_ttl, usage_error},
     run::{Bench, TaskResults},
@@ -55,7 +55,7 @@ pub struct ExpiryBench {
     /// TTL of the leases; at least 2s
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Time after the deadline within which all leases must have expired
+    /// Maximum time to wait for the leases to expire after their deadline
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = parse_delay)]
     within: Duration,
     /// Number of background clients of each kind (writers and lease renewers)
@@ -93,7 +93,7 @@ impl ExpiryBench {
         let (messages, deadlines) = self.watch_and_renew(bench, &ids).await?;
         let first_deadline = deadlines.iter().min().copied().unwrap_or_else(Instant::now);
         let now = Instant::now();
-        // The measurement starts when the first lease is due. The time before that is the baseline.
+        // Measurement starts at the first lease deadline. The warm-up period serves as the baseline.
         let schedule = Schedule::begin(first_deadline.saturating_duration_since(now), Schedule::OPEN_ENDED);
         let counters = LiveCounters::for_tasks(1);
         let mut tasks = JoinSet::new();
@@ -111,8 +111,7 @@ impl ExpiryBench {
         Ok(self.report(bench, first_deadline, last_deadline, results))
     }
 
-    /// Registers the instances, and renews their leases until all are registered. Returns the lease ids in instance
-    /// order.
+    /// Registers the instances, keeping their leases alive in the meantime. Returns the lease ids in instance order.
     async fn register<B: Backend>(&self, bench: &mut Bench<'_, B>) -> Result<Vec<i64>, Failure> {
         let (count, ttl) = (self.leases, self.ttl);
         let (backend, target, service) = (bench.backend(), bench.target.clone(), bench.service(0));
@@ -268,11 +267,11 @@ impl ExpiryBench {
             "expired early {}, not expired {missing_count}; resets {}",
             removals.early_count, removals.resets
         );
-        report.facts = vec![
-            Fact::new("early", removals.early_count, counts),
-            Fact::new("missing", missing_count, ""),
-            Fact::new("resets", removals.resets, ""),
-            Fact::new("last_gone_after_us", last_delay_us, line),
+        report.metrics = vec![
+            Metric::new("early", removals.early_count, counts),
+            Metric::new("missing", missing_count, ""),
+            Metric::new("resets", removals.resets, ""),
+            Metric::new("last_gone_after_us", last_delay_us, line),
         ];
         if removals.early_count > 0 {
             report.violation = Some(format!("{} leases expired early", removals.early_count));
@@ -291,7 +290,7 @@ fn merge_tallies(total: &mut (Tally, Tally), tallies: (Tally, Tally)) {
     total.1.merge(tallies.1);
 }
 
-/// Renews leases. Returns an error if one of them can't be renewed.
+/// Renews the leases. Returns an error if any renewal fails.
 async fn renew(backend: &impl Backend, ids: &[i64]) -> Result<(), Failure> {
     for chunk in ids.chunks(RENEWAL_IDS_MAX) {
         let failures = chunk.len() - backend.renew(chunk).await?;

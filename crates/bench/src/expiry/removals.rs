@@ -15,12 +15,12 @@ pub(super) struct Removals {
     /// The deadline of each lease, by instance index.
     deadlines: Vec<Instant>,
     is_removed: Vec<bool>,
-    /// Whether each instance has appeared in the snapshot being received. `None` outside a snapshot.
+    /// Flags the instances seen so far in the current snapshot. `None` if no snapshot is in progress.
     snapshot: Option<Vec<bool>>,
     /// The delays from deadline to removal, and any errors. Early removals are excluded.
     pub(super) tally: Tally,
     pub(super) early_count: u64,
-    /// The number of snapshots that the watcher received because it was too slow.
+    /// The number of times the watcher fell behind and was reset with a snapshot.
     pub(super) resets: u64,
     pub(super) last_removal_at: Option<Instant>,
 }
@@ -101,7 +101,7 @@ impl Removals {
         }
     }
 
-    /// Completes a snapshot. Instances missing from the snapshot count as removed.
+    /// Completes a snapshot. Instances missing from the snapshot are treated as removed.
     fn finish_snapshot(&mut self, now: Instant) -> usize {
         self.resets += 1;
         let in_snapshot = self.snapshot.take().unwrap_or_default();
@@ -114,7 +114,7 @@ impl Removals {
         removed_indexes.len()
     }
 
-    /// Returns whether the change is the first removal of an instance. Other changes count as errors.
+    /// Returns true if the change is the first removal of an instance. Any other change is recorded as an error.
     fn on_change(&mut self, expired_index: Option<usize>, now: Instant) -> bool {
         let Some(index) = expired_index.filter(|&index| self.is_removed.get(index) == Some(&false)) else {
             let message = "unexpected change: expected exactly one expiry per instance";

@@ -18,7 +18,7 @@ use crate::{
 /// The maximum time to wait for the cluster to become healthy, both before and after the leader is killed.
 pub(super) const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The cluster counts as available if the last acknowledgement is no older than this.
+/// The cluster is considered available if it has acknowledged a request this recently.
 const ACK_AGE_MAX: Duration = Duration::from_millis(250);
 
 /// The result of one failover.
@@ -75,7 +75,7 @@ impl<B: Backend> LeaderKiller<B> {
         self.write_gaps.reset();
         self.renewal_gaps.reset();
         self.kill(index, &leader).await?;
-        // An acknowledgement from before the kill must not count as a recovery.
+        // Wait well past `ACK_AGE_MAX`, so that an acknowledgement from before the kill isn't mistaken for recovery.
         self.schedule
             .wait_until(Instant::now() + self.settle_time.max(2 * ACK_AGE_MAX))
             .await;

@@ -15,14 +15,14 @@ use crate::{
     backend::Backend,
     clients::{ClientCore, NodeConnections, Renewer, Writer},
     measure::{
-        Fact, GapTracker, LiveCounters, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
+        GapTracker, LiveCounters, Metric, OperationStats, Pacer, Report, Schedule, Tally, micros, run_client, time,
     },
     options::{CommonArgs, TTL_MAX, parse_delay, parse_in_range, parse_tasks, usage_error},
     run::{Bench, TaskResults},
     target::transport_endpoint,
 };
 
-/// The timeout of a call, after which a client tries the next node.
+/// The per-call timeout. A client that times out fails over to the next node.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Measures the longest time without an acknowledged write or renewal when the leader is killed
@@ -40,7 +40,7 @@ Examples:
   roster bench failover --rounds 10 --kill-command 'systemctl kill -s KILL roster@$ROSTER_LEADER'
   roster bench failover --rounds 5 --kill-command ./kill-and-restart.sh -o json")]
 pub struct FailoverBench {
-    /// Number of times that a leader is killed
+    /// Number of times to kill the leader
     #[arg(long, value_name = "R", default_value_t = 1, value_parser = |text: &str| parse_in_range(text, 1, 1_000))]
     rounds: usize,
     /// Command that kills the leader
@@ -95,7 +95,7 @@ impl FailoverBench {
         Ok(())
     }
 
-    /// Returns the maximum duration of all rounds, which the clients' leases must outlive.
+    /// Returns an upper bound on the run's duration, for use as the TTL of the clients' leases.
     fn max_duration(&self) -> Duration {
         let round = (self.settle + HEALTHY_TIMEOUT) * 2;
         let rounds = u32::try_from(self.rounds).unwrap_or(u32::MAX);
@@ -187,14 +187,14 @@ impl FailoverBench {
         let stats = |name, tally| OperationStats { name, tally, duration };
         let mut report = bench.report("failover", parameters, results.run_info, stats("write", writes));
         report.others.push(stats("renew", renewals));
-        report.facts = facts(&rounds);
+        report.metrics = metrics(&rounds);
         report.violation = failure.map(|failure| failure.to_string());
         Ok(report)
     }
 }
 
 /// Reports the downtime in each round, and the median and maximum across rounds.
-fn facts(rounds: &[Round]) -> Vec<Fact> {
+fn metrics(rounds: &[Round]) -> Vec<Metric> {
     let details = rounds.iter().map(|round| {
         json!({
             "leader": round.leader,
@@ -202,7 +202,7 @@ fn facts(rounds: &[Round]) -> Vec<Fact> {
             "renewal_gap_us": micros(round.renewal_gap),
         })
     });
-    let mut facts = vec![Fact::new("rounds", details.collect::<Vec<Value>>(), "")];
+    let mut metrics = vec![Metric::new("rounds", details.collect::<Vec<Value>>(), "")];
     let mut add_summary = |operation, median_field, longest_field, gap: fn(&Round) -> Duration| {
         let mut gaps: Vec<u64> = rounds.iter().map(|round| micros(gap(round))).collect();
         gaps.sort_unstable();
@@ -216,8 +216,8 @@ fn facts(rounds: &[Round]) -> Vec<Fact> {
             ),
             _ => String::new(),
         };
-        facts.push(Fact::new(median_field, median, line));
-        facts.push(Fact::new(longest_field, longest, ""));
+        metrics.push(Metric::new(median_field, median, line));
+        metrics.push(Metric::new(longest_field, longest, ""));
     };
     add_summary("write", "write_gap_median_us", "write_gap_max_us", |round| {
         round.write_gap
@@ -225,7 +225,7 @@ fn facts(rounds: &[Round]) -> Vec<Fact> {
     add_summary("renewal", "renewal_gap_median_us", "renewal_gap_max_us", |round| {
         round.renewal_gap
     });
-    facts
+    metrics
 }
 
 #[cfg(test)]
@@ -269,12 +269,12 @@ mod tests {
             write_gap: Duration::from_millis(ms),
             renewal_gap: Duration::from_millis(2 * ms),
         };
-        let facts = facts(&[round(500), round(700), round(600)]);
+        let metrics = metrics(&[round(500), round(700), round(600)]);
         let value = |field: &str| {
-            facts
+            metrics
                 .iter()
-                .find(|fact| fact.field == field)
-                .map(|fact| fact.value.clone())
+                .find(|metric| metric.field == field)
+                .map(|metric| metric.value.clone())
         };
         assert_eq!(value("write_gap_median_us"), Some(600_000.into()));
         assert_eq!(value("renewal_gap_max_us"), Some(1_400_000.into()));
@@ -283,19 +283,19 @@ mod tests {
             Some(3)
         );
         assert!(
-            facts
+            metrics
                 .iter()
-                .any(|fact| fact.line.contains("write: median 600 ms, longest 700 ms (3 rounds)"))
+                .any(|metric| metric.line.contains("write: median 600 ms, longest 700 ms (3 rounds)"))
         );
     }
 
     #[test]
     fn report_without_rounds_has_no_gap() {
         assert!(
-            facts(&[])
+            metrics(&[])
                 .iter()
                 .skip(1)
-                .all(|fact| fact.value.is_null() && fact.line.is_empty())
+                .all(|metric| metric.value.is_null() && metric.line.is_empty())
         );
     }
 }

@@ -11,7 +11,7 @@ use super::{
     tally::{CallError, Tally},
 };
 
-/// The pause after a failed call, so that clients don't flood a cluster that rejects them.
+/// The backoff after a failed call, so that clients don't flood a cluster that is rejecting requests.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// A client that makes one call at a time.
@@ -21,12 +21,12 @@ pub trait Caller: Send + 'static {
         std::future::ready(Ok(()))
     }
 
-    /// Returns whether the client has no more calls to make, even if time is left.
+    /// Returns true if the client has finished its work and should stop early.
     fn is_done(&self) -> bool {
         false
     }
 
-    /// Makes one call, and returns the number of operations in it.
+    /// Makes one call and returns the number of operations it completed.
     fn call(&mut self) -> impl Future<Output = Result<u64, CallError>> + Send;
 }
 

@@ -7,8 +7,8 @@
 //! - *coalesced*, if its record was written again before the end of the step;
 //! - *lost*, if it was the last write to its record.
 //!
-//! A snapshot after a reset must contain the last write to each record. A change that arrives twice or out of order
-//! counts as *duplicated*.
+//! A snapshot after a reset must contain the last write to each record. A change that arrives twice or out of order is
+//! reported as *duplicated*.
 
 /// Identifies a write. Writers store it in the record's `version` field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Anomalies {
     pub duplicated: u64,
     /// Changes that were legitimately skipped because a later change to the same record superseded them.
     pub coalesced: u64,
-    /// Snapshots after the first one, which the watcher received because it was too slow.
+    /// The number of times the watcher fell behind and was reset with a snapshot.
     pub resets: u64,
 }
 
@@ -90,9 +90,9 @@ pub struct Deliveries {
     records_per_writer: u64,
     /// The next expected sequence number of each writer.
     next: Vec<u64>,
-    /// The missing sequence numbers of the current step.
+    /// The sequence numbers skipped so far in the current watch step.
     gaps: Vec<Gap>,
-    /// The sequence numbers of each writer in the current snapshot.
+    /// The sequence numbers seen in the current snapshot, per writer. `None` if no snapshot is in progress.
     snapshot: Option<Vec<Vec<u64>>>,
     /// The anomalies detected so far.
     pub anomalies: Anomalies,
@@ -117,7 +117,7 @@ impl Deliveries {
         }
     }
 
-    /// Records a change, and returns whether it is new to the watcher.
+    /// Records a change, and returns true if it is new to the watcher.
     pub fn record(&mut self, mark: Mark) -> bool {
         let Some(next) = self.next.get_mut(mark.writer) else {
             self.anomalies.duplicated += 1;
@@ -159,7 +159,7 @@ impl Deliveries {
         }
     }
 
-    /// Compares the sequence numbers of one writer in a snapshot with the expected ones.
+    /// Verifies that a snapshot contains exactly the latest write to each of `writer`'s records.
     fn check_snapshot(&mut self, writer: usize, mut seqs: Vec<u64>) {
         let count = seqs.len() as u64;
         seqs.sort_unstable();
@@ -175,14 +175,14 @@ impl Deliveries {
         let oldest_live_seq = end.saturating_sub(self.records_per_writer);
         let live_count = seqs.iter().filter(|&&seq| seq >= oldest_live_seq).count() as u64;
         self.anomalies.lost += end - oldest_live_seq - live_count;
-        // Superseded writes in the snapshot count as duplicates.
+        // Superseded writes in the snapshot are reported as duplicates.
         self.anomalies.duplicated += seqs.len() as u64 - live_count;
         let new_changes = seqs.iter().filter(|&&seq| seq >= next).count() as u64;
         self.anomalies.coalesced += (end - next).saturating_sub(new_changes);
         self.next[writer] = end;
     }
 
-    /// Returns how many changes the watcher has yet to receive, given the number of writes of each writer.
+    /// Returns how many changes the watcher has yet to receive, given each writer's total write count.
     pub fn missing(&self, write_counts: &[u64]) -> u64 {
         let pairs = write_counts.iter().zip(&self.next);
         pairs.map(|(count, next)| count.saturating_sub(*next)).sum()

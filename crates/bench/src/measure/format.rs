@@ -11,7 +11,7 @@ pub fn per_second(count: u64, duration: Duration) -> f64 {
     }
 }
 
-/// Formats a rate, with one decimal if it is less than 100.
+/// Formats a rate. Values below 100 get one decimal place.
 pub fn rate(per_second: f64) -> String {
     if per_second >= 100.0 {
         format!("{per_second:.0}")

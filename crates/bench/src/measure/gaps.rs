@@ -46,7 +46,7 @@ impl GapTracker {
         Duration::from_nanos(self.now_ns().saturating_sub(self.last_ns.load(Relaxed)))
     }
 
-    /// Resets the longest gap. The gap in progress still counts.
+    /// Clears the recorded maximum. The gap in progress keeps its start time.
     pub fn reset(&self) {
         self.longest_ns.store(0, Relaxed);
     }

@@ -18,7 +18,7 @@ pub use deliveries::{Anomalies, Deliveries, Mark};
 pub use format::{bytes, per_second, rate, signed, time};
 pub use gaps::GapTracker;
 pub use processes::{Processes, ServerUsage, Usage};
-pub use report::{Fact, OperationStats, Report};
+pub use report::{Metric, OperationStats, Report};
 pub use schedule::{LiveCounters, Pacer, Schedule};
 pub use tally::{CallError, Errors, Tally, micros};
 pub use write_counts::WriteCounts;

@@ -14,7 +14,7 @@ pub struct Processes(Vec<u32>);
 pub struct Usage {
     /// The total user and system CPU time of all processes.
     pub cpu: Duration,
-    /// The resident memory of each process in bytes, in the order of their ids on the command line.
+    /// The resident memory of each process in bytes, in `--server-pids` order.
     pub resident_bytes: Vec<u64>,
 }
 
@@ -49,7 +49,7 @@ impl Processes {
         &self.0
     }
 
-    /// Returns whether the list is empty.
+    /// Returns true if the list is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -89,8 +89,8 @@ impl Processes {
     }
 }
 
-/// Parses `pid (name) state …`. Fields 14 and 15 are the ticks in user and in system mode. The name can contain
-/// parentheses and spaces, so the fields are counted from the last closing parenthesis.
+/// Parses the CPU time from `/proc/PID/stat`, where fields 14 and 15 are the user and system ticks. The process name in
+/// field 2 may contain spaces and parentheses, so fields are counted from the last closing parenthesis.
 fn cpu_time(stat: &str) -> Option<Duration> {
     let (_, fields) = stat.rsplit_once(") ")?;
     let mut ticks = fields.split_ascii_whitespace().skip(11);

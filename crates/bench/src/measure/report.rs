@@ -1,11 +1,11 @@
-//! The report of a run, as one JSON object for scripts.
+//! The report of a benchmark run and its JSON representation.
 //!
 //! Field names end with their unit. The object contains:
 //!
 //! - `workload`, `parameters`, `interrupted` and `measured_seconds`
-//! - for the workload's main operation `operations`, `per_second`, `p50_us`, `p99_us`, `p999_us`, `max_us` (`null`
-//!   without operations), `errors` and `errors_by_reason`
-//! - for each other kind of operation an object with the same fields, under its name
+//! - for the workload's main operation: `operations`, `per_second`, `p50_us`, `p99_us`, `p999_us`, `max_us` (`null`
+//!   if there are no samples), `errors` and `errors_by_reason`
+//! - for each secondary operation: an object with the same fields, keyed by the operation's name
 //! - workload-specific results
 //! - `server`, the resources that the servers used (`null` without `--server-pids`)
 
@@ -32,7 +32,7 @@ pub struct OperationStats {
 
 /// A workload-specific result, such as the number of lost changes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Fact {
+pub struct Metric {
     /// The name of the JSON field, which ends with the unit.
     pub field: &'static str,
     /// The JSON value.
@@ -41,8 +41,8 @@ pub struct Fact {
     pub line: String,
 }
 
-impl Fact {
-    /// Creates a result from a JSON key, a JSON value and a human-readable line.
+impl Metric {
+    /// Creates a metric from a JSON key, a JSON value and a human-readable line.
     pub fn new(field: &'static str, value: impl Into<Value>, line: impl Into<String>) -> Self {
         Self {
             field,
@@ -59,17 +59,17 @@ pub struct Report {
     pub workload: &'static str,
     /// The parameters of the run.
     pub parameters: Map<String, Value>,
-    /// Whether the run was interrupted.
+    /// True if the run was interrupted.
     pub interrupted: bool,
     /// The main operation of the workload.
     pub main: OperationStats,
     /// Other operations that ran concurrently.
     pub others: Vec<OperationStats>,
     /// Workload-specific results.
-    pub facts: Vec<Fact>,
+    pub metrics: Vec<Metric>,
     /// The resources that the servers used during the measurement.
     pub server: ServerUsage,
-    /// A violated guarantee, which makes the command fail.
+    /// Describes a guarantee that the cluster violated. If set, the command fails.
     pub violation: Option<String>,
 }
 
@@ -104,15 +104,15 @@ impl Report {
         for stats in &self.others {
             object.insert(stats.name.replace([' ', '-'], "_"), stats.fields().into());
         }
-        for fact in &self.facts {
-            object.insert(fact.field.into(), fact.value.clone());
+        for metric in &self.metrics {
+            object.insert(metric.field.into(), metric.value.clone());
         }
         object.insert("server".into(), self.server_object());
         object.into()
     }
 
-    /// Returns `null` if no process ids were given. If the usage is unknown, its fields are `null` and `problem` has
-    /// the reason.
+    /// Returns the servers' resource usage as JSON, or `null` without `--server-pids`. If the usage couldn't be
+    /// measured, its fields are `null` and `problem` explains why.
     fn server_object(&self) -> Value {
         let (usage, problem) = match &self.server {
             ServerUsage::NotRequested => return Value::Null,

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 pub struct Schedule {
     started_at: Instant,
-    measured_from: Instant,
+    measurement_start: Instant,
     ends_at: Instant,
     /// Mirrors `token`, but is cheaper to check before each operation.
     is_stopped: AtomicBool,
@@ -28,11 +28,11 @@ impl Schedule {
     /// Starts the warm-up now.
     pub fn begin(warmup: Duration, measurement: Duration) -> Arc<Self> {
         let started_at = Instant::now();
-        let measured_from = started_at + warmup;
+        let measurement_start = started_at + warmup;
         Arc::new(Self {
             started_at,
-            measured_from,
-            ends_at: measured_from + measurement,
+            measurement_start,
+            ends_at: measurement_start + measurement,
             is_stopped: AtomicBool::new(false),
             token: CancellationToken::new(),
         })
@@ -49,28 +49,28 @@ impl Schedule {
     }
 
     /// Returns the start of the measurement. Operations that are sent later are measured.
-    pub fn measured_from(&self) -> Instant {
-        self.measured_from
+    pub fn measurement_start(&self) -> Instant {
+        self.measurement_start
     }
 
-    /// Returns whether tasks should send more operations.
+    /// Returns true if tasks should send more operations.
     pub fn is_running(&self) -> bool {
         !self.is_stopped.load(Relaxed) && Instant::now() < self.ends_at
     }
 
-    /// Returns whether an operation that was sent at this time is measured.
+    /// Returns true if `sent_at` is after the warm-up.
     pub fn is_measured(&self, sent_at: Instant) -> bool {
-        sent_at >= self.measured_from
+        sent_at >= self.measurement_start
     }
 
     /// Returns the time since the start of the measurement.
-    pub fn measured(&self) -> Duration {
-        self.measured_from.elapsed()
+    pub fn measured_duration(&self) -> Duration {
+        self.measurement_start.elapsed()
     }
 
     /// Returns the planned duration of the measurement, or `None` if the run is open-ended.
     fn planned_duration(&self) -> Option<Duration> {
-        let duration = self.ends_at - self.measured_from;
+        let duration = self.ends_at - self.measurement_start;
         (duration < Self::OPEN_ENDED).then_some(duration)
     }
 
@@ -99,11 +99,11 @@ impl Schedule {
     /// Returns the progress for display, such as `3 of 10 s`.
     pub fn progress(&self) -> String {
         let now = Instant::now();
-        if now < self.measured_from {
-            let remaining = (self.measured_from - now).as_secs() + 1;
+        if now < self.measurement_start {
+            let remaining = (self.measurement_start - now).as_secs() + 1;
             return format!("warming up, {remaining} s to go");
         }
-        let elapsed = self.measured().as_secs();
+        let elapsed = self.measured_duration().as_secs();
         match self.planned_duration() {
             Some(duration) => format!("{elapsed} of {} s", duration.as_secs()),
             None => format!("{elapsed} s"),
@@ -121,7 +121,7 @@ pub struct LiveCounters {
 }
 
 impl LiveCounters {
-    /// Creates the counters of `count` tasks.
+    /// Creates one set of counters per task.
     pub fn for_tasks(count: usize) -> Vec<Arc<Self>> {
         (0..count).map(|_| Arc::default()).collect()
     }
@@ -136,7 +136,7 @@ impl LiveCounters {
         self.errors.fetch_add(1, Relaxed);
     }
 
-    /// Returns the totals of completed operations and of failed calls.
+    /// Returns the total numbers of completed operations and failed calls.
     pub fn totals(counters: &[Arc<Self>]) -> (u64, u64) {
         counters.iter().fold((0, 0), |(operations, errors), task| {
             (
@@ -170,7 +170,7 @@ impl Pacer {
     pub async fn tick(&mut self, schedule: &Schedule) {
         let Some(interval) = self.interval else { return };
         schedule.wait_until(self.next).await;
-        // A task that is less than one interval late keeps its schedule.
+        // Keep the original cadence unless the task has fallen more than one interval behind.
         let is_late = Instant::now().saturating_duration_since(self.next) > interval;
         self.next = if is_late { Instant::now() } else { self.next } + interval;
     }
@@ -185,8 +185,8 @@ mod tests {
         let schedule = Schedule::begin(Duration::from_secs(100), Duration::from_secs(100));
         assert!(schedule.is_running());
         assert!(!schedule.is_measured(Instant::now()));
-        assert!(schedule.is_measured(schedule.measured_from()));
-        assert!(schedule.measured().is_zero());
+        assert!(schedule.is_measured(schedule.measurement_start()));
+        assert!(schedule.measured_duration().is_zero());
         assert_eq!(schedule.progress(), "warming up, 100 s to go");
         schedule.stop();
         assert!(!schedule.is_running());

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use hdrhistogram::Histogram;
 
-/// The longest latency that is recorded exactly, in microseconds: one hour.
+/// The histogram's upper bound in microseconds (one hour).
 const LATENCY_MAX_US: u64 = 3_600_000_000;
 /// The number of significant digits of a recorded latency.
 const SIGNIFICANT_DIGITS: u8 = 3;
@@ -29,7 +29,7 @@ impl CallError {
     }
 }
 
-/// The number of failed operations by reason, with the first message of each reason.
+/// Error counts grouped by reason. The first message for each reason is kept as an example.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Errors(BTreeMap<&'static str, (u64, String)>);
 
@@ -67,10 +67,10 @@ impl Errors {
     }
 }
 
-/// The measurements of one kind of operation, by one task or by all of them.
+/// Statistics for one kind of operation, from a single task or merged across tasks.
 #[derive(Clone, Debug)]
 pub struct Tally {
-    /// The number of operations. A call can contain several.
+    /// The number of completed operations. A batched call completes more than one.
     pub operations: u64,
     /// The latency of each call, message or delivery, in microseconds.
     pub latency_us: Histogram<u64>,

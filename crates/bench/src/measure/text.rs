@@ -6,7 +6,7 @@ use crate::{
 };
 
 impl Report {
-    /// The headings of [`Self::rows`].
+    /// The column headings for [`Self::rows`].
     pub const HEADINGS: [&str; 10] = [
         "OPERATION",
         "COUNT",
@@ -22,8 +22,8 @@ impl Report {
 
     /// Returns the summary lines that are printed below the table.
     pub fn lines(&self) -> Vec<String> {
-        let facts = self.facts.iter().map(|fact| fact.line.clone());
-        let mut lines: Vec<String> = facts.filter(|line| !line.is_empty()).collect();
+        let metrics = self.metrics.iter().map(|metric| metric.line.clone());
+        let mut lines: Vec<String> = metrics.filter(|line| !line.is_empty()).collect();
         if let ServerUsage::Known(_, end) = &self.server {
             let sizes: Vec<String> = end.resident_bytes.iter().map(|&size| bytes(signed(size))).collect();
             lines.push(format!("server memory at the end: {}", sizes.join(", ")));
@@ -112,7 +112,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::measure::{CallError, Fact, OperationStats, Tally, Usage};
+    use crate::measure::{CallError, Metric, OperationStats, Tally, Usage};
 
     fn usage(cpu_ms: u64, resident_bytes: u64) -> Usage {
         Usage {
@@ -141,7 +141,7 @@ mod tests {
                 tally: Tally::new(),
                 duration: Duration::ZERO,
             }],
-            facts: vec![Fact::new("lost_events", 0, "lost 0")],
+            metrics: vec![Metric::new("lost_events", 0, "lost 0")],
             server,
             violation: None,
         }

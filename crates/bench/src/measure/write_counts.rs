@@ -7,7 +7,7 @@ use std::sync::{
 
 use tokio::sync::oneshot;
 
-/// The final number of acknowledged writes of each writer.
+/// Each writer's final count of acknowledged writes.
 #[derive(Debug)]
 pub struct WriteCounts {
     counts: Vec<AtomicU64>,
@@ -44,7 +44,7 @@ impl WriteCounts {
         }
     }
 
-    /// Returns the number of acknowledged writes of each writer. Writers that aren't done count as 0.
+    /// Returns each writer's count of acknowledged writes, or 0 for a writer that is still running.
     pub fn counts(&self) -> Vec<u64> {
         self.counts.iter().map(|count| count.load(Ordering::Acquire)).collect()
     }

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use super::stubs::{leases_client::LeasesClient, registry_client::RegistryClient};
 use crate::{
     Failure,
-    backend::{Connection, ExpiryMessage, Lease, ListQuery, Renewed, Responses, WatchMessage},
+    backend::{Connection, ExpiryMessage, Lease, ListQuery, RenewalCounts, Responses, WatchMessage},
     measure::{CallError, Mark},
 };
 
@@ -57,7 +57,7 @@ impl RosterConnection {
 
 impl Connection for RosterConnection {
     type Registration = v1::RegisterRequest;
-    type Registered = raw::RegisterResponse;
+    type RegisterResponse = raw::RegisterResponse;
     type Renewal = v1::RenewRequest;
     type Changes = Vec<Bytes>;
 
@@ -78,11 +78,11 @@ impl Connection for RosterConnection {
         }
     }
 
-    async fn register(&mut self, registration: Self::Registration) -> Result<Self::Registered, CallError> {
+    async fn register(&mut self, registration: Self::Registration) -> Result<Self::RegisterResponse, CallError> {
         Ok(self.registry.register(self.request(registration)).await?.into_inner())
     }
 
-    fn lease_id(response: Self::Registered) -> Result<i64, CallError> {
+    fn lease_id(response: Self::RegisterResponse) -> Result<i64, CallError> {
         match v1::Instance::decode(response.instance) {
             Ok(instance) => Ok(instance.lease_id),
             Err(error) => Err(CallError::new("INTERNAL", error.to_string())),
@@ -123,7 +123,7 @@ impl Connection for RosterConnection {
         Ok(response.into_inner().lease.unwrap_or_default().lease_id)
     }
 
-    async fn renew(&mut self, lease_id: i64) -> Result<Renewed, CallError> {
+    async fn renew(&mut self, lease_id: i64) -> Result<RenewalCounts, CallError> {
         let request = self.request(Self::renewal(0, std::iter::once(lease_id)));
         Ok(count_outcomes(self.leases.renew(request).await?.get_ref()))
     }
@@ -133,7 +133,10 @@ impl Connection for RosterConnection {
         v1::RenewRequest { seq, lease_ids }
     }
 
-    async fn keep_alive(&mut self, requests: mpsc::Receiver<Self::Renewal>) -> Result<Responses<Renewed>, CallError> {
+    async fn keep_alive(
+        &mut self,
+        requests: mpsc::Receiver<Self::Renewal>,
+    ) -> Result<Responses<RenewalCounts>, CallError> {
         let responses = self.leases.keep_alive(ReceiverStream::new(requests)).await?;
         Ok(responses
             .into_inner()
@@ -188,9 +191,9 @@ pub(super) fn count(results: &[v1::RenewResult], outcome: Outcome) -> usize {
     results.iter().filter(|result| result.outcome() == outcome).count()
 }
 
-fn count_outcomes(response: &raw::RenewResponse) -> Renewed {
+fn count_outcomes(response: &raw::RenewResponse) -> RenewalCounts {
     let count = |outcome| count(&response.results, outcome) as u64;
-    Renewed {
+    RenewalCounts {
         seq: response.seq,
         renewed: count(Outcome::Renewed),
         not_found: count(Outcome::NotFound),

@@ -19,7 +19,7 @@ use crate::{
     target::STATUS_TIMEOUT,
 };
 
-/// A client of the API that doesn't decode records.
+/// A generated API client that leaves records undecoded.
 #[allow(
     unreachable_pub,
     clippy::all,

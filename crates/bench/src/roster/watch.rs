@@ -163,7 +163,7 @@ fn find_field(mut message: &[u8], field_number: u32) -> Option<&[u8]> {
     None
 }
 
-/// Returns the reason why a node has canceled a watch.
+/// Extracts the error from a watch cancellation message.
 fn cancel_error(message: &raw::WatchResponse) -> CallError {
     let status = message.status.clone().unwrap_or_default();
     match ApiError::from_proto(&status) {

@@ -19,7 +19,7 @@ use crate::{
     Failure, Session,
     backend::Backend,
     measure::{
-        Anomalies, Deliveries, Fact, LiveCounters, OperationStats, Pacer, Report, Schedule, Tally, WriteCounts,
+        Anomalies, Deliveries, LiveCounters, Metric, OperationStats, Pacer, Report, Schedule, Tally, WriteCounts,
         run_client,
     },
     options::{CommonArgs, DurationArgs, parse_in_range, parse_tasks, usage_error},
@@ -42,7 +42,7 @@ pub struct WatchBench {
     /// Number of watchers
     #[arg(long, value_name = "W", default_value_t = 1_000, value_parser = parse_watchers)]
     watchers: usize,
-    /// Number of streams over which the watchers are spread, with at most 1,000 on each [default: one per connection]
+    /// Number of streams to spread the watchers across, at most 1,000 per stream [default: one per connection]
     #[arg(long, value_name = "N", value_parser = parse_tasks)]
     streams: Option<usize>,
     /// Number of writers, each with one write in flight
@@ -209,12 +209,12 @@ impl WatchBench {
             "lost {}, duplicated {}; coalesced {}, resets {}, watches canceled by a node {canceled_watches}",
             anomalies.lost, anomalies.duplicated, anomalies.coalesced, anomalies.resets
         );
-        report.facts = vec![
-            Fact::new("lost_events", anomalies.lost, line),
-            Fact::new("doubled_events", anomalies.duplicated, ""),
-            Fact::new("coalesced_events", anomalies.coalesced, ""),
-            Fact::new("resets", anomalies.resets, ""),
-            Fact::new("watchers_ended", canceled_watches, ""),
+        report.metrics = vec![
+            Metric::new("lost_events", anomalies.lost, line),
+            Metric::new("doubled_events", anomalies.duplicated, ""),
+            Metric::new("coalesced_events", anomalies.coalesced, ""),
+            Metric::new("resets", anomalies.resets, ""),
+            Metric::new("watchers_ended", canceled_watches, ""),
         ];
         if anomalies.lost + anomalies.duplicated > 0 {
             let message = format!(

@@ -1,4 +1,4 @@
-//! A stream with many watches. It is opened before the first write, and read until all writes have arrived.
+//! Reads a stream that multiplexes many watches, from before the first write until all writes have been delivered.
 
 use std::{
     sync::Arc,
@@ -16,7 +16,7 @@ use crate::{
 #[derive(Debug)]
 struct Watcher {
     deliveries: Deliveries,
-    /// Whether the node has canceled the watch.
+    /// True if the node has canceled the watch.
     is_canceled: bool,
 }
 
@@ -121,14 +121,11 @@ impl<C: Connection> StreamWatchers<C> {
         }
         let now = Instant::now();
         let now_us = micros(now - context.epoch);
-        let measurement_start_us = micros(context.schedule.measured_from() - context.epoch);
+        let measurement_start_us = micros(context.schedule.measurement_start() - context.epoch);
         let mut new_changes = 0;
         for mark in C::marks(&message.changes) {
             let Some(mark) = mark else {
-                tally.record_error(CallError::new(
-                    "FOREIGN",
-                    "received a change that no writer of this run made",
-                ));
+                tally.record_error(CallError::new("FOREIGN", "received a change from an unknown writer"));
                 continue;
             };
             if watcher.deliveries.record(mark) {
