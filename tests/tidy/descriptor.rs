@@ -1,17 +1,17 @@
-//! Compares the descriptors of the API and of the internal messages with golden files, so that no breaking change
-//! happens by accident.
+//! Compares the public and internal Protobuf descriptors with golden files to catch accidental breaking changes.
 //!
 //! `tests/golden/roster_v1.txt` describes the API: every service, message, field (number, name, label, type, oneof),
 //! enum value and reserved number. It omits what clients don't depend on: comments, files and order.
 //! `tests/golden/roster_internal_v1.txt` describes the messages that nodes write to disk and send to each other, and
-//! the format (`wire::FORMAT`) that they belong to. To change the files on purpose:
+//! the format (`wire::FORMAT`) that they belong to. To update the files:
 //!
 //! ```sh
 //! UPDATE_GOLDEN=1 cargo test --no-default-features --test tidy descriptor          # accepts additions
-//! UPDATE_GOLDEN=breaking cargo test --no-default-features --test tidy descriptor   # accepts everything, before a release
+//! UPDATE_GOLDEN=breaking cargo test --no-default-features --test tidy descriptor   # accepts any change
 //! ```
 //!
-//! Additions to the internal messages also need a new format.
+//! Additions to the internal messages also require bumping `wire::FORMAT`. Breaking changes are only acceptable before
+//! a release.
 
 use std::{collections::BTreeSet, env, fs, path::PathBuf};
 
@@ -23,55 +23,55 @@ use prost_types::{
 };
 
 const PACKAGE: &str = "roster.v1";
-/// The descriptor set of the messages between nodes, in the log and in snapshots.
+/// The descriptor set for peer messages, log entries and snapshots.
 const INTERNAL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_internal_v1.bin"));
 const INTERNAL_PACKAGE: &str = "roster.internal.v1";
-const HOW: &str = "To accept this, set UPDATE_GOLDEN=1 for additions, or UPDATE_GOLDEN=breaking for removals and changes \
+const UPDATE_HINT: &str = "Rerun with UPDATE_GOLDEN=1 to accept additions, or UPDATE_GOLDEN=breaking for any change \
                    (see the top of tests/tidy/descriptor.rs).";
 
 #[test]
 fn api_matches_golden_file() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/roster_v1.txt");
-    let built = contract(roster::wire::DESCRIPTOR_SET, PACKAGE);
-    let committed = fs::read_to_string(&path).unwrap_or_default();
-    let difference = Difference::between(&committed, &built);
+    let actual = contract(roster::wire::DESCRIPTOR_SET, PACKAGE);
+    let golden = fs::read_to_string(&path).unwrap_or_default();
+    let difference = Difference::between(&golden, &actual);
     let update = env::var("UPDATE_GOLDEN").unwrap_or_default();
-    if update == "breaking" || (update == "1" && difference.lost.is_empty()) {
-        fs::write(&path, &built).expect("golden file is writable");
+    if update == "breaking" || (update == "1" && difference.removed.is_empty()) {
+        fs::write(&path, &actual).expect("golden file is writable");
         return;
     }
     assert!(
-        difference.lost.is_empty(),
-        "These changes of the API break clients:\n{}\n{HOW}",
+        difference.removed.is_empty(),
+        "These API changes break clients:\n{}\n{UPDATE_HINT}",
         difference.text()
     );
     assert!(
-        difference.new.is_empty(),
-        "The golden file lacks these additions to the API:\n{}\n{HOW}",
+        difference.added.is_empty(),
+        "The golden file is missing these API additions:\n{}\n{UPDATE_HINT}",
         difference.text()
     );
-    assert_eq!(built, committed, "The golden file was edited by hand. {HOW}");
+    assert_eq!(actual, golden, "The golden file was edited by hand. {UPDATE_HINT}");
 }
 
 #[test]
 fn internal_messages_change_only_with_the_format() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/roster_internal_v1.txt");
-    let built = format!("format {}\n{}", roster::wire::FORMAT, internal_contract());
-    let committed = fs::read_to_string(&path).unwrap_or_default();
-    let difference = Difference::between(&committed, &built);
+    let actual = format!("format {}\n{}", roster::wire::FORMAT, internal_contract());
+    let golden = fs::read_to_string(&path).unwrap_or_default();
+    let difference = Difference::between(&golden, &actual);
     let update = env::var("UPDATE_GOLDEN").unwrap_or_default();
     if update == "breaking" || (update == "1" && difference.is_compatible()) {
-        fs::write(&path, &built).expect("golden file is writable");
+        fs::write(&path, &actual).expect("golden file is writable");
         return;
     }
     assert!(
         difference.is_compatible(),
-        "Older nodes can't read this, so wire::FORMAT must be increased. Only Hello may get new fields without that:\n{}",
+        "Older nodes can't read these changes. Bump wire::FORMAT (only new Hello fields are exempt):\n{}",
         difference.text()
     );
     assert_eq!(
-        built, committed,
-        "The golden file of the internal messages is out of date. {HOW}"
+        actual, golden,
+        "The golden file of the internal messages is out of date. {UPDATE_HINT}"
     );
 }
 
@@ -91,18 +91,18 @@ fn internal_additions_need_a_new_format() {
 fn changed_field_counts_as_removed_and_added() {
     let before = "message A\nmessage A.1 = x: int64\nmessage A.2 = y: string\n";
     let changed = Difference::between(before, "message A\nmessage A.1 = x: int32\nmessage A.2 = y: string\n");
-    assert_eq!((changed.lost.len(), changed.new.len()), (1, 1));
+    assert_eq!((changed.removed.len(), changed.added.len()), (1, 1));
     let grown = Difference::between(before, &format!("{before}message A.3 = z: bool\n"));
-    assert_eq!((grown.lost.len(), grown.new.len()), (0, 1));
+    assert_eq!((grown.removed.len(), grown.added.len()), (0, 1));
     let shrunk = Difference::between(before, "message A\nmessage A.1 = x: int64\n");
-    assert_eq!((shrunk.lost.len(), shrunk.new.len()), (1, 0));
+    assert_eq!((shrunk.removed.len(), shrunk.added.len()), (1, 0));
 }
 
 #[test]
 fn contract_detects_breaking_changes() {
     let set = FileDescriptorSet::decode(roster::wire::DESCRIPTOR_SET).expect("valid descriptor set");
     let before = contract(roster::wire::DESCRIPTOR_SET, PACKAGE);
-    let differs = |change: fn(&mut FileDescriptorProto)| {
+    let is_breaking = |change: fn(&mut FileDescriptorProto)| {
         let mut changed = set.clone();
         let file = changed
             .file
@@ -110,32 +110,32 @@ fn contract_detects_breaking_changes() {
             .find(|file| file.name().ends_with("writes.proto"));
         change(file.expect("writes.proto exists"));
         !Difference::between(&before, &contract(&changed.encode_to_vec(), PACKAGE))
-            .lost
+            .removed
             .is_empty()
     };
     assert!(
-        differs(|file| file.message_type[0].field[0].number = Some(77)),
+        is_breaking(|file| file.message_type[0].field[0].number = Some(77)),
         "changed field number"
     );
     assert!(
-        differs(|file| file.message_type[0].field[0].name = Some("other".into())),
+        is_breaking(|file| file.message_type[0].field[0].name = Some("other".into())),
         "changed field name"
     );
     assert!(
-        differs(|file| file.message_type[0].field[0].set_label(Label::Repeated)),
+        is_breaking(|file| file.message_type[0].field[0].set_label(Label::Repeated)),
         "changed label"
     );
     assert!(
-        differs(|file| file.message_type[0].field[1].oneof_index = None),
+        is_breaking(|file| file.message_type[0].field[1].oneof_index = None),
         "removed from a oneof"
     );
     assert!(
-        differs(|file| file.message_type[1].enum_type[0].value[1].number = Some(9)),
+        is_breaking(|file| file.message_type[1].enum_type[0].value[1].number = Some(9)),
         "changed enum value"
     );
-    assert!(differs(|file| drop(file.message_type.pop())), "removed message");
+    assert!(is_breaking(|file| drop(file.message_type.pop())), "removed message");
     assert!(
-        !differs(|file| file.name = Some("roster/v1/else.proto".into())),
+        !is_breaking(|file| file.name = Some("roster/v1/else.proto".into())),
         "file names don't matter"
     );
 }
@@ -143,37 +143,37 @@ fn contract_detects_breaking_changes() {
 #[test]
 fn every_part_of_the_api_is_documented() {
     let proto = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("proto/roster/v1");
-    let mut bare = Vec::new();
+    let mut undocumented = Vec::new();
     for entry in fs::read_dir(proto).expect("proto/roster/v1 exists") {
         let path = entry.expect("readable directory entry").path();
         let text = fs::read_to_string(&path).expect("readable file");
         let mut documented = false;
         for (number, line) in text.lines().enumerate() {
             let line = line.trim();
-            let begins = |words: &[&str]| words.iter().any(|word| line.starts_with(word));
-            let plain = line.is_empty()
+            let starts_with_any = |words: &[&str]| words.iter().any(|word| line.starts_with(word));
+            let is_exempt = line.is_empty()
                 || line.starts_with('}')
-                || begins(&["syntax ", "package ", "import ", "option ", "reserved "]);
+                || starts_with_any(&["syntax ", "package ", "import ", "option ", "reserved "]);
             if line.starts_with("//") {
                 documented = true;
             } else {
-                if !plain && !documented {
-                    bare.push(format!("{}:{}: {line}", path.display(), number + 1));
+                if !is_exempt && !documented {
+                    undocumented.push(format!("{}:{}: {line}", path.display(), number + 1));
                 }
                 documented = false;
             }
         }
     }
     assert!(
-        bare.is_empty(),
-        "parts of the API without a comment:\n{}",
-        bare.join("\n")
+        undocumented.is_empty(),
+        "undocumented API definitions:\n{}",
+        undocumented.join("\n")
     );
 }
 
 struct Difference {
-    lost: Vec<String>,
-    new: Vec<String>,
+    removed: Vec<String>,
+    added: Vec<String>,
 }
 
 impl Difference {
@@ -181,22 +181,25 @@ impl Difference {
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<BTreeSet<_>>();
         let (before, after) = (lines(before), lines(after));
         Self {
-            lost: before.difference(&after).cloned().collect(),
-            new: after.difference(&before).cloned().collect(),
+            removed: before.difference(&after).cloned().collect(),
+            added: after.difference(&before).cloned().collect(),
         }
     }
 
-    /// Returns whether nodes of the previous and of the current format can read each other's messages and files.
+    /// Returns true if the change is safe for a rolling upgrade: nothing was removed, and any additions either come
+    /// with a format bump or only affect the Hello messages.
     fn is_compatible(&self) -> bool {
-        let of_format = |line: &&String| line.starts_with("format ");
-        let new_format = self.new.iter().any(|line| of_format(&line));
-        let of_hello = |line: &String| line.starts_with("message HelloRe");
-        self.lost.iter().all(|line| of_format(&line)) && (new_format || self.new.iter().all(of_hello))
+        let is_format_line = |line: &&String| line.starts_with("format ");
+        let new_format = self.added.iter().any(|line| is_format_line(&line));
+        let is_hello_line = |line: &String| line.starts_with("message HelloRe");
+        self.removed.iter().all(|line| is_format_line(&line)) && (new_format || self.added.iter().all(is_hello_line))
     }
 
     fn text(&self) -> String {
-        let lost = self.lost.iter().map(|line| format!("- {line}\n"));
-        lost.chain(self.new.iter().map(|line| format!("+ {line}\n"))).collect()
+        let removed = self.removed.iter().map(|line| format!("- {line}\n"));
+        removed
+            .chain(self.added.iter().map(|line| format!("+ {line}\n")))
+            .collect()
     }
 }
 
@@ -207,32 +210,32 @@ fn internal_contract() -> String {
         let files = set.file.iter().filter(move |file| file.package() == package);
         files.flat_map(|file| &file.message_type)
     };
-    let mut reached: BTreeSet<&str> = BTreeSet::new();
-    let mut waiting: Vec<&DescriptorProto> = messages(INTERNAL_PACKAGE).collect();
-    while let Some(message) = waiting.pop() {
+    let mut reachable: BTreeSet<&str> = BTreeSet::new();
+    let mut pending: Vec<&DescriptorProto> = messages(INTERNAL_PACKAGE).collect();
+    while let Some(message) = pending.pop() {
         for field in &message.field {
-            let name = local(field.type_name());
-            if reached.insert(name) {
-                waiting.extend(messages(PACKAGE).find(|message| message.name() == name));
+            let name = strip_package(field.type_name());
+            if reachable.insert(name) {
+                pending.extend(messages(PACKAGE).find(|message| message.name() == name));
             }
         }
     }
-    let of_api = contract(INTERNAL, PACKAGE);
-    let belongs = |line: &&str| match line.split_once(' ') {
-        Some(("message", rest)) => reached.contains(rest.split(['.', ' ']).next().unwrap_or_default()),
-        Some(("enum", rest)) => reached.contains(rest.split(':').next().unwrap_or_default()),
+    let api_contract = contract(INTERNAL, PACKAGE);
+    let is_reachable = |line: &&str| match line.split_once(' ') {
+        Some(("message", rest)) => reachable.contains(rest.split(['.', ' ']).next().unwrap_or_default()),
+        Some(("enum", rest)) => reachable.contains(rest.split(':').next().unwrap_or_default()),
         _ => false,
     };
-    let of_api: String = of_api
+    let api_contract: String = api_contract
         .lines()
-        .filter(belongs)
+        .filter(is_reachable)
         .map(|line| format!("{PACKAGE} {line}\n"))
         .collect();
-    contract(INTERNAL, INTERNAL_PACKAGE) + &of_api
+    contract(INTERNAL, INTERNAL_PACKAGE) + &api_contract
 }
 
-/// Returns one line for each thing that clients can depend on. The lines are sorted, so moving a definition to another
-/// file changes nothing.
+/// Renders a package's contract, one line per definition that clients can depend on. The lines are sorted, so moving a
+/// definition to another file doesn't affect the output.
 fn contract(descriptor_set: &[u8], package: &str) -> String {
     let set = FileDescriptorSet::decode(descriptor_set).expect("valid descriptor set");
     let mut lines = BTreeSet::new();
@@ -246,34 +249,34 @@ fn contract(descriptor_set: &[u8], package: &str) -> String {
         ));
         lines.insert(format!("option csharp_namespace = {}", options.csharp_namespace()));
         lines.insert(format!("option ruby_package = {}", options.ruby_package()));
-        file.service.iter().for_each(|service| put_service(&mut lines, service));
+        file.service.iter().for_each(|service| add_service(&mut lines, service));
         file.message_type
             .iter()
-            .for_each(|message| put_message(&mut lines, "", message));
+            .for_each(|message| add_message(&mut lines, "", message));
         file.enum_type
             .iter()
-            .for_each(|an_enum| put_enum(&mut lines, "", an_enum));
+            .for_each(|enum_type| add_enum(&mut lines, "", enum_type));
     }
     lines.into_iter().map(|line| line + "\n").collect()
 }
 
-fn put_service(lines: &mut BTreeSet<String>, service: &ServiceDescriptorProto) {
+fn add_service(lines: &mut BTreeSet<String>, service: &ServiceDescriptorProto) {
     for method in &service.method {
-        let stream = |yes: bool| if yes { "stream " } else { "" };
+        let stream = |is_streaming: bool| if is_streaming { "stream " } else { "" };
         lines.insert(format!(
             "service {}: {}({}{}) returns ({}{})",
             service.name(),
             method.name(),
             stream(method.client_streaming()),
-            local(method.input_type()),
+            strip_package(method.input_type()),
             stream(method.server_streaming()),
-            local(method.output_type()),
+            strip_package(method.output_type()),
         ));
     }
 }
 
-fn put_message(lines: &mut BTreeSet<String>, outer: &str, message: &DescriptorProto) {
-    let name = format!("{outer}{}", message.name());
+fn add_message(lines: &mut BTreeSet<String>, prefix: &str, message: &DescriptorProto) {
+    let name = format!("{prefix}{}", message.name());
     lines.insert(format!("message {name}"));
     for field in &message.field {
         lines.insert(format!(
@@ -288,19 +291,19 @@ fn put_message(lines: &mut BTreeSet<String>, outer: &str, message: &DescriptorPr
         }
     }
     for nested in message.nested_type.iter().filter(|nested| !is_map_entry(nested)) {
-        put_message(lines, &format!("{name}."), nested);
+        add_message(lines, &format!("{name}."), nested);
     }
     message
         .enum_type
         .iter()
-        .for_each(|an_enum| put_enum(lines, &format!("{name}."), an_enum));
+        .for_each(|enum_type| add_enum(lines, &format!("{name}."), enum_type));
 }
 
-fn put_enum(lines: &mut BTreeSet<String>, outer: &str, an_enum: &EnumDescriptorProto) {
-    for value in &an_enum.value {
+fn add_enum(lines: &mut BTreeSet<String>, prefix: &str, enum_type: &EnumDescriptorProto) {
+    for value in &enum_type.value {
         lines.insert(format!(
-            "enum {outer}{}: {} = {}",
-            an_enum.name(),
+            "enum {prefix}{}: {} = {}",
+            enum_type.name(),
             value.number(),
             value.name()
         ));
@@ -312,8 +315,8 @@ fn field_text(message: &DescriptorProto, field: &FieldDescriptorProto) -> String
         .nested_type
         .iter()
         .find(|nested| is_map_entry(nested) && field.type_name().ends_with(nested.name()));
-    let of_oneof = field.oneof_index.and_then(|index| usize::try_from(index).ok());
-    let oneof = of_oneof.and_then(|index| message.oneof_decl.get(index));
+    let oneof_index = field.oneof_index.and_then(|index| usize::try_from(index).ok());
+    let oneof = oneof_index.and_then(|index| message.oneof_decl.get(index));
     let kind = match entry {
         Some(entry) => format!("map<{}, {}>", type_text(&entry.field[0]), type_text(&entry.field[1])),
         None if field.proto3_optional() => format!("optional {}", type_text(field)),
@@ -328,12 +331,12 @@ fn field_text(message: &DescriptorProto, field: &FieldDescriptorProto) -> String
 
 fn type_text(field: &FieldDescriptorProto) -> String {
     match field.r#type() {
-        Type::Message | Type::Enum => local(field.type_name()).to_owned(),
+        Type::Message | Type::Enum => strip_package(field.type_name()).to_owned(),
         scalar => scalar.as_str_name().trim_start_matches("TYPE_").to_lowercase(),
     }
 }
 
-fn local(type_name: &str) -> &str {
+fn strip_package(type_name: &str) -> &str {
     type_name.strip_prefix(".roster.v1.").unwrap_or(type_name)
 }
 

@@ -1,9 +1,9 @@
 //! Verifies the structure of the source tree: which layer may import which, what a layer must never use, and the rules
 //! for every file. A layer is a top-level module of `src/`.
 //!
-//! The test reads the tree as text, with the standard library only. It takes only a second and is never skipped.
-//! [`check`] receives the tree as a map from path to text. [`source_tree_follows_the_rules`] checks the real tree. The tests in
-//! `tidy/violations.rs` check a small tree with one violation of each rule. `tidy/plan.rs` contains the import rules.
+//! The checks treat the sources as text and only use the standard library, so they take about a second and always run.
+//! [`check`] takes a map from path to file contents. [`source_tree_follows_the_rules`] runs it on the real tree, and
+//! `violations.rs` runs it on small trees that each break one rule. The import rules are in `plan.rs`.
 
 mod descriptor;
 mod plan;
@@ -20,43 +20,43 @@ use std::{
 use plan::{LAYERS, MAIN_IMPORTS};
 use source::{Source, Use};
 
-/// The texts of all Rust files, by their path from the checkout.
+/// The contents of all Rust files, keyed by path relative to the repository root.
 type Tree = BTreeMap<String, String>;
 
 /// Returns all violations, one line each.
 fn check(tree: &Tree) -> Vec<String> {
     let sources: BTreeMap<&str, Source> = tree
         .iter()
-        .map(|(path, text)| (path.as_str(), Source::read(text)))
+        .map(|(path, text)| (path.as_str(), Source::parse(text)))
         .collect();
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut edges: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (&path, source) in &sources {
-        found.extend(check_every_file(path, &tree[path]));
-        if let Some(file) = SourceFile::of(path) {
-            found.extend(check_imports(path, &file, source, &mut edges));
+        violations.extend(check_common_rules(path, &tree[path]));
+        if let Some(file) = SourceFile::from_path(path) {
+            violations.extend(check_imports(path, &file, source, &mut edges));
         }
     }
-    found.extend(undeclared_files(&sources));
-    found.extend(find_cycle(&edges));
-    // `use crate::a::{self, B}` must be reported once only.
-    found.dedup();
-    found
+    violations.extend(undeclared_files(&sources));
+    violations.extend(find_cycle(&edges));
+    // `use crate::a::{self, B}` produces the same violation twice.
+    violations.dedup();
+    violations
 }
 
-/// A file of `src/`, with its layer and that layer's rules.
+/// A file in `src/`, with its layer and that layer's rules.
 struct SourceFile {
     layer: String,
     module: Vec<String>,
     imports: &'static [&'static str],
-    never: &'static [&'static str],
+    banned: &'static [&'static str],
 }
 
 impl SourceFile {
     /// Returns `None` for the crate's root, which declares all layers, and for files outside `src/`.
-    fn of(path: &str) -> Option<Self> {
-        let inside = path.strip_prefix("src/")?.strip_suffix(".rs")?;
-        let mut module: Vec<String> = inside.split('/').map(str::to_owned).collect();
+    fn from_path(path: &str) -> Option<Self> {
+        let relative_path = path.strip_prefix("src/")?.strip_suffix(".rs")?;
+        let mut module: Vec<String> = relative_path.split('/').map(str::to_owned).collect();
         if module == ["lib"] {
             return None;
         }
@@ -64,8 +64,8 @@ impl SourceFile {
             module.pop();
         }
         let layer = module.first()?.clone();
-        let (imports, never): (&[&str], &[&str]) = match LAYERS.iter().find(|known| known.name == layer) {
-            Some(known) => (known.imports, known.never),
+        let (imports, banned): (&[&str], &[&str]) = match LAYERS.iter().find(|known| known.name == layer) {
+            Some(known) => (known.imports, known.banned),
             None if layer == "bin" => (MAIN_IMPORTS, &["openraft", "rocksdb"]),
             None => (&[], &[]),
         };
@@ -73,7 +73,7 @@ impl SourceFile {
             layer,
             module,
             imports,
-            never,
+            banned,
         })
     }
 }
@@ -85,92 +85,96 @@ fn check_imports(
     source: &Source,
     edges: &mut BTreeMap<String, BTreeSet<String>>,
 ) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     if file.layer != "bin" && !LAYERS.iter().any(|known| known.name == file.layer) {
-        found.push(format!(
+        violations.push(format!(
             "{path}: layer `{}` has no import rules (tests/tidy/plan.rs, ARCHITECTURE.md)",
             file.layer
         ));
     }
-    for used in &source.uses {
-        match target(&file.module, used) {
+    for import in &source.uses {
+        match target(&file.module, import) {
             Target::Layer(layer) if layer == file.layer => {}
             Target::Layer(layer) => {
                 if !file.imports.contains(&layer.as_str()) {
-                    found.push(format!(
+                    violations.push(format!(
                         "{path}:{}: `{}` must not import `{layer}`",
-                        used.line, file.layer
+                        import.line, file.layer
                     ));
                 }
                 edges.entry(file.layer.clone()).or_default().insert(layer);
             }
-            Target::Root => found.push(format!(
+            Target::Root => violations.push(format!(
                 "{path}:{}: imports the whole crate instead of a layer",
-                used.line
+                import.line
             )),
-            Target::Outside => {
-                if let Some(banned) = file.never.iter().find(|banned| names(&used.path, banned)) {
-                    found.push(format!(
+            Target::External => {
+                if let Some(banned) = file.banned.iter().find(|banned| matches_banned(&import.path, banned)) {
+                    violations.push(format!(
                         "{path}:{}: `{}` must not use `{banned}`",
-                        used.line, file.layer
+                        import.line, file.layer
                     ));
                 }
             }
         }
     }
-    found
+    violations
 }
 
 /// The target of an import.
 enum Target {
     Layer(String),
     Root,
-    Outside,
+    External,
 }
 
-fn target(module: &[String], used: &Use) -> Target {
-    let first = used.path[0].as_str();
-    let (mut at, rest): (Vec<&str>, &[String]) = match first {
+fn target(module: &[String], import: &Use) -> Target {
+    let first = import.path[0].as_str();
+    let (mut resolved, rest): (Vec<&str>, &[String]) = match first {
         // A binary imports the library by its name.
-        "crate" | "roster" => (Vec::new(), &used.path[1..]),
+        "crate" | "roster" => (Vec::new(), &import.path[1..]),
         "super" => {
-            let ups = used.path.iter().take_while(|segment| *segment == "super").count();
-            let mut at: Vec<&str> = module.iter().chain(&used.inside).map(String::as_str).collect();
-            at.truncate(at.len().saturating_sub(ups));
-            (at, &used.path[ups..])
+            let super_count = import.path.iter().take_while(|segment| *segment == "super").count();
+            let mut resolved: Vec<&str> = module
+                .iter()
+                .chain(&import.parent_modules)
+                .map(String::as_str)
+                .collect();
+            resolved.truncate(resolved.len().saturating_sub(super_count));
+            (resolved, &import.path[super_count..])
         }
-        _ => return Target::Outside,
+        _ => return Target::External,
     };
-    at.extend(rest.iter().map(String::as_str));
-    match at.first() {
+    resolved.extend(rest.iter().map(String::as_str));
+    match resolved.first() {
         None | Some(&"*") => Target::Root,
         Some(layer) => Target::Layer((*layer).to_owned()),
     }
 }
 
-/// Returns whether a path uses something that is banned: the item itself, a part of it, or the whole module around it.
-fn names(path: &[String], banned: &str) -> bool {
+/// Returns true if `path` refers to the banned item, anything inside it, or its parent module.
+fn matches_banned(path: &[String], banned: &str) -> bool {
     let path: Vec<&str> = path.iter().map(String::as_str).collect();
     let banned: Vec<&str> = banned.split("::").collect();
-    let around = &banned[..banned.len() - 1];
+    let parent = &banned[..banned.len() - 1];
     let whole_module = path.strip_suffix(&["*"]).unwrap_or(&path);
-    path.starts_with(&banned) || (!around.is_empty() && whole_module == around)
+    path.starts_with(&banned) || (!parent.is_empty() && whole_module == parent)
 }
 
 /// Checks the rules that apply to every file.
-fn check_every_file(path: &str, text: &str) -> Vec<String> {
-    let mut found = Vec::new();
+fn check_common_rules(path: &str, text: &str) -> Vec<String> {
+    let mut violations = Vec::new();
     if !text.starts_with("//!") {
-        found.push(format!("{path}:1: has no module doc (`//!`)"));
+        violations.push(format!("{path}:1: has no module doc (`//!`)"));
     }
-    found.extend(check_comments(path, text));
-    found
+    violations.extend(check_comments(path, text));
+    violations
 }
 
 /// Words that a doc comment must not begin with, because they start a fragment instead of a sentence.
 const FRAGMENT_STARTS: [&str; 7] = ["Who", "Whoever", "What", "Which", "How", "Where", "Whose"];
-/// Metaphors that once stood for terms of the field, such as "watcher group" or "injected bug".
-const PRIVATE_TERMS: [&str; 12] = [
+/// Project-specific metaphors that have been replaced by standard terms, such as "watcher group" or "injected bug".
+const BANNED_TERMS: [&str; 12] = [
     "crowd",
     "hurry",
     "introducer",
@@ -187,7 +191,7 @@ const PRIVATE_TERMS: [&str; 12] = [
 
 /// Checks the language of the comments. Text between backticks isn't checked.
 fn check_comments(path: &str, text: &str) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let mut previous = None;
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim_start();
@@ -196,7 +200,7 @@ fn check_comments(path: &str, text: &str) -> Vec<String> {
             && let Some(first) = line[marker.len()..].split_whitespace().next()
             && FRAGMENT_STARTS.contains(&first)
         {
-            found.push(format!("{path}:{number}: a doc comment begins with `{first}`"));
+            violations.push(format!("{path}:{number}: a doc comment begins with `{first}`"));
         }
         previous = marker;
         let Some(comment) = line.strip_prefix("//") else {
@@ -204,13 +208,13 @@ fn check_comments(path: &str, text: &str) -> Vec<String> {
         };
         let prose = comment.split('`').step_by(2);
         let mut words = prose.flat_map(|part| part.split(|character: char| !character.is_alphabetic()));
-        if let Some(word) = words.find(|word| PRIVATE_TERMS.contains(&word.to_lowercase().as_str())) {
-            found.push(format!(
-                "{path}:{number}: `{word}` isn't a term of the field (docs/glossary.md)"
+        if let Some(word) = words.find(|word| BANNED_TERMS.contains(&word.to_lowercase().as_str())) {
+            violations.push(format!(
+                "{path}:{number}: `{word}` isn't a standard term (see docs/glossary.md)"
             ));
         }
     }
-    found
+    violations
 }
 
 /// Returns the files that no `mod` declares. They look like code, but they are never compiled.
@@ -235,33 +239,33 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
                 | ["benches", _, "benches", _]
         )
     };
-    let mut reached = BTreeSet::new();
-    let mut waiting: Vec<&str> = sources.keys().copied().filter(|path| is_root(path)).collect();
-    while let Some(path) = waiting.pop() {
-        if !reached.insert(path) {
+    let mut reachable = BTreeSet::new();
+    let mut pending: Vec<&str> = sources.keys().copied().filter(|path| is_root(path)).collect();
+    while let Some(path) = pending.pop() {
+        if !reachable.insert(path) {
             continue;
         }
         let stem = path.strip_suffix(".rs").unwrap_or(path);
-        let (folder, name) = stem.rsplit_once('/').unwrap_or(("", stem));
-        // A `mod.rs` or a root has its modules in the same folder, any other file in a folder with its name.
+        let (dir, name) = stem.rsplit_once('/').unwrap_or(("", stem));
+        // Submodules of a crate root or `mod.rs` are in the same directory. Submodules of `foo.rs` are in `foo/`.
         let base = if is_root(path) || name == "mod" {
-            folder.to_owned()
+            dir.to_owned()
         } else {
             stem.to_owned()
         };
         for module in &source_of(sources, path).modules {
-            let candidates = match &module.at {
-                Some(at) => vec![resolve(folder, at)],
+            let candidates = match &module.path_attribute {
+                Some(path_attribute) => vec![resolve(dir, path_attribute)],
                 None => {
                     let path = module
-                        .inside
+                        .parent_modules
                         .iter()
                         .chain([&module.name])
                         .fold(base.clone(), |path, part| format!("{path}/{part}"));
                     vec![format!("{path}.rs"), format!("{path}/mod.rs")]
                 }
             };
-            waiting.extend(
+            pending.extend(
                 candidates
                     .iter()
                     .filter_map(|file| sources.get_key_value(file.as_str()))
@@ -269,16 +273,17 @@ fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
             );
         }
     }
-    let lost = sources.keys().filter(|path| !reached.contains(*path));
-    lost.map(|path| format!("{path}: no `mod` declares this file"))
+    let orphans = sources.keys().filter(|path| !reachable.contains(*path));
+    orphans
+        .map(|path| format!("{path}: no `mod` declares this file"))
         .collect()
 }
 
-/// Joins a folder and a relative path, which may begin with `..`.
-fn resolve(folder: &str, path: &str) -> String {
-    match (path.strip_prefix("../"), folder.rsplit_once('/')) {
+/// Joins a directory and a relative path, which may begin with `..`.
+fn resolve(dir: &str, path: &str) -> String {
+    match (path.strip_prefix("../"), dir.rsplit_once('/')) {
         (Some(rest), Some((parent, _))) => resolve(parent, rest),
-        _ => format!("{folder}/{path}"),
+        _ => format!("{dir}/{path}"),
     }
 }
 
@@ -292,41 +297,41 @@ fn find_cycle(edges: &BTreeMap<String, BTreeSet<String>>) -> Option<String> {
         layer: &'a str,
         edges: &'a BTreeMap<String, BTreeSet<String>>,
         path: &mut Vec<&'a str>,
-        done: &mut BTreeSet<&'a str>,
+        visited: &mut BTreeSet<&'a str>,
     ) -> Option<String> {
-        if let Some(start) = path.iter().position(|passed| *passed == layer) {
+        if let Some(start) = path.iter().position(|ancestor| *ancestor == layer) {
             return Some(format!("import cycle: {} -> {layer}", path[start..].join(" -> ")));
         }
-        if done.contains(layer) {
+        if visited.contains(layer) {
             return None;
         }
         path.push(layer);
-        let found = edges
+        let cycle = edges
             .get(layer)
             .into_iter()
             .flatten()
-            .find_map(|next| walk(next, edges, path, done));
+            .find_map(|next| walk(next, edges, path, visited));
         path.pop();
-        done.insert(layer);
-        found
+        visited.insert(layer);
+        cycle
     }
-    let mut done = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     edges
         .keys()
-        .find_map(|layer| walk(layer, edges, &mut Vec::new(), &mut done))
+        .find_map(|layer| walk(layer, edges, &mut Vec::new(), &mut visited))
 }
 
-/// Adds all Rust files below a folder of the checkout.
-fn add_files(tree: &mut Tree, checkout: &Path, folder: &str) {
-    let Ok(entries) = fs::read_dir(checkout.join(folder)) else {
+/// Recursively adds all Rust files under `dir`, which is relative to the repository root.
+fn add_files(tree: &mut Tree, repo_root: &Path, dir: &str) {
+    let Ok(entries) = fs::read_dir(repo_root.join(dir)) else {
         return;
     };
     for entry in entries {
         let entry = entry.expect("the checkout is readable");
-        let path = format!("{folder}/{}", entry.file_name().to_string_lossy());
+        let path = format!("{dir}/{}", entry.file_name().to_string_lossy());
         if entry.path().is_dir() {
-            add_files(tree, checkout, &path);
-        } else if path.ends_with(".rs") && !folder.ends_with("/generated") {
+            add_files(tree, repo_root, &path);
+        } else if path.ends_with(".rs") && !dir.ends_with("/generated") {
             tree.insert(path, fs::read_to_string(entry.path()).expect("sources are UTF-8"));
         }
     }
@@ -334,18 +339,18 @@ fn add_files(tree: &mut Tree, checkout: &Path, folder: &str) {
 
 #[test]
 fn source_tree_follows_the_rules() {
-    let checkout = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let repo_root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut tree = Tree::new();
-    for folder in ["src", "crates", "tests", "examples", "benches"] {
-        add_files(&mut tree, checkout, folder);
+    for dir in ["src", "crates", "tests", "examples", "benches"] {
+        add_files(&mut tree, repo_root, dir);
     }
     tree.insert(
         "build.rs".to_owned(),
-        fs::read_to_string(checkout.join("build.rs")).expect("build.rs exists"),
+        fs::read_to_string(repo_root.join("build.rs")).expect("build.rs exists"),
     );
-    assert!(tree.contains_key("src/lib.rs"), "the tree was not found");
-    let found = check(&tree);
-    assert!(found.is_empty(), "\n{}\n", found.join("\n"));
+    assert!(tree.contains_key("src/lib.rs"), "source tree not found");
+    let violations = check(&tree);
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 #[test]

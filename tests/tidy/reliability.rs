@@ -1,5 +1,5 @@
-//! Verifies `docs/reliability.md`: the page has all 72 rows, each names a test or the planned feature that its test
-//! needs, and every test, scenario and injected bug that it names exists.
+//! Verifies `docs/reliability.md`. All 72 rows must be present, and each must name either a test or the planned feature
+//! it is blocked on. Every referenced test, scenario and injected bug must exist.
 //!
 //! Uses only the standard library, like `tests/tidy/main.rs`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
@@ -10,7 +10,7 @@ const ROWS: usize = 72;
 /// The planned features that a row without a test may name.
 const PLANNED_FEATURES: [&str; 3] = ["*membership*", "*backup*", "*security*"];
 
-/// Returns the text of a file, or an empty text for a directory.
+/// Returns the contents of a file, an empty string for a directory, or `None` if the path can't be read.
 fn read(path: &str) -> Option<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     if path.is_dir() {
@@ -19,27 +19,27 @@ fn read(path: &str) -> Option<String> {
     fs::read_to_string(path).ok()
 }
 
-/// Returns the texts between backticks.
+/// Returns the substrings enclosed in backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
 /// Returns the names after a word, such as `NAME` in "scenario `NAME`".
-fn named<'t>(text: &'t str, word: &str) -> Vec<&'t str> {
+fn names_after<'t>(text: &'t str, word: &str) -> Vec<&'t str> {
     let pattern = format!("{word} `");
-    let found = text
+    let matches = text
         .match_indices(pattern.as_str())
-        .map(|(at, _)| &text[at + pattern.len()..]);
-    found.filter_map(|rest| Some(rest.split_once('`')?.0)).collect()
+        .map(|(offset, _)| &text[offset + pattern.len()..]);
+    matches.filter_map(|rest| Some(rest.split_once('`')?.0)).collect()
 }
 
-/// Returns the references of the page that don't exist in the tree.
+/// Returns an error message for each dangling reference in the page.
 fn missing(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let mut missing = Vec::new();
     for reference in quoted(page).filter(|reference| {
         ["tests/", "src/", "crates/"]
             .iter()
-            .any(|folder| reference.starts_with(folder))
+            .any(|dir| reference.starts_with(dir))
     }) {
         let (path, name) = reference.split_once("::").unwrap_or((reference, ""));
         if name.is_empty() {
@@ -60,7 +60,7 @@ fn missing(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
     ];
     for (word, path) in tables {
         let table = read(path).unwrap_or_default();
-        for name in named(page, word) {
+        for name in names_after(page, word) {
             if !table.contains(&format!("\"{name}\"")) {
                 missing.push(format!("{path}: no {word} {name}"));
             }
@@ -69,33 +69,32 @@ fn missing(page: &str, read: impl Fn(&str) -> Option<String>) -> Vec<String> {
     missing
 }
 
-/// Returns the numbers of all rows, in the order of the page, and of those that name neither a test nor a planned
-/// feature.
+/// Returns all row numbers in page order, and the numbers of the rows that name neither a test nor a planned feature.
 fn rows(page: &str) -> (Vec<usize>, Vec<usize>) {
     let mut numbers = Vec::new();
-    let mut bare = Vec::new();
+    let mut untested = Vec::new();
     for line in page.lines() {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let Some(number) = cells.get(1).and_then(|cell| cell.parse().ok()) else {
             continue;
         };
         numbers.push(number);
-        let shows = cells.get(3).copied().unwrap_or_default();
-        let waits = PLANNED_FEATURES.iter().any(|capability| shows.contains(capability));
-        let tested = quoted(shows).any(|reference| reference.contains("::") || reference.contains("tests/"));
-        if !waits && !tested && named(shows, "scenario").is_empty() {
-            bare.push(number);
+        let evidence = cells.get(3).copied().unwrap_or_default();
+        let is_planned = PLANNED_FEATURES.iter().any(|feature| evidence.contains(feature));
+        let is_tested = quoted(evidence).any(|reference| reference.contains("::") || reference.contains("tests/"));
+        if !is_planned && !is_tested && names_after(evidence, "scenario").is_empty() {
+            untested.push(number);
         }
     }
-    (numbers, bare)
+    (numbers, untested)
 }
 
 #[test]
 fn reliability_page_has_all_rows_and_valid_references() {
     let page = read("docs/reliability.md").unwrap();
-    let (numbers, bare) = rows(&page);
+    let (numbers, untested) = rows(&page);
     assert_eq!(numbers, (1..=ROWS).collect::<Vec<_>>());
-    assert!(bare.is_empty(), "rows without a test: {bare:?}");
+    assert!(untested.is_empty(), "rows without a test: {untested:?}");
     let missing = missing(&page, read);
     assert!(
         missing.is_empty(),
@@ -112,9 +111,9 @@ fn missing_references_are_found() {
         "tests/faults/injected_bugs/table.rs" => Some("name: \"p\"".to_owned()),
         _ => None,
     };
-    let found = missing(page, tree);
+    let matches = missing(page, tree);
     assert_eq!(
-        found,
+        matches,
         [
             "tests/a.rs: no test gone",
             "tests/faults/processes/scenarios.rs: no scenario none"

@@ -1,27 +1,27 @@
 //! Extracts what the rules need from a Rust file: the paths that it uses and the modules that it declares.
 //! A tokenizer is sufficient for this. It ignores comments and literals.
 
-/// A path that the file uses. Each leaf of a `use` tree is a path of its own.
+/// A path that the file uses. Each leaf of a `use` tree is a separate path.
 pub(crate) struct Use {
-    /// The line number, starting with 1.
+    /// The 1-based line number.
     pub(crate) line: usize,
     /// The segments, such as `["crate", "model", "Id"]`. A glob ends with `*`.
     pub(crate) path: Vec<String>,
-    /// The inline modules around the path, outermost first.
-    pub(crate) inside: Vec<String>,
+    /// The enclosing inline modules, outermost first.
+    pub(crate) parent_modules: Vec<String>,
 }
 
 /// A declaration `mod name;`.
 pub(crate) struct Module {
     /// The name of the module.
     pub(crate) name: String,
-    /// The file, if there is a `#[path]`.
-    pub(crate) at: Option<String>,
-    /// The inline modules around the declaration, outermost first.
-    pub(crate) inside: Vec<String>,
+    /// The value of the `#[path]` attribute, if any.
+    pub(crate) path_attribute: Option<String>,
+    /// The enclosing inline modules, outermost first.
+    pub(crate) parent_modules: Vec<String>,
 }
 
-/// The contents of one file, as far as the rules need them.
+/// The imports and module declarations of one file.
 #[derive(Default)]
 pub(crate) struct Source {
     /// All paths with more than one segment, and all leaves of `use` trees.
@@ -33,8 +33,8 @@ pub(crate) struct Source {
 #[derive(Clone, Debug, PartialEq)]
 enum Kind {
     Word,
-    Text,
-    Mark,
+    Literal,
+    Punct,
 }
 
 #[derive(Clone, Debug)]
@@ -46,256 +46,257 @@ struct Token {
 
 impl Source {
     /// Parses the text of a file.
-    pub(crate) fn read(text: &str) -> Self {
-        let tokens = tokens(text);
-        let mut reader = Reader {
+    pub(crate) fn parse(text: &str) -> Self {
+        let tokens = tokenize(text);
+        let mut parser = Parser {
             tokens: &tokens,
-            at: 0,
+            pos: 0,
             depth: 0,
-            inside: Vec::new(),
+            parent_modules: Vec::new(),
             path_attribute: None,
         };
         let mut source = Self::default();
-        while reader.at < tokens.len() {
-            reader.step(&mut source);
+        while parser.pos < tokens.len() {
+            parser.step(&mut source);
         }
         source
     }
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     tokens: &'a [Token],
-    at: usize,
+    pos: usize,
     depth: usize,
-    /// The open inline modules, each with the depth at which it closes.
-    inside: Vec<(String, usize)>,
+    /// The enclosing inline modules, each with the brace depth of its body.
+    parent_modules: Vec<(String, usize)>,
     path_attribute: Option<String>,
 }
 
-impl Reader<'_> {
-    fn text(&self, at: usize) -> &str {
-        self.tokens.get(at).map_or("", |token| token.text.as_str())
+impl Parser<'_> {
+    fn text(&self, pos: usize) -> &str {
+        self.tokens.get(pos).map_or("", |token| token.text.as_str())
     }
 
-    fn is_word(&self, at: usize) -> bool {
-        self.tokens.get(at).is_some_and(|token| token.kind == Kind::Word)
+    fn is_word(&self, pos: usize) -> bool {
+        self.tokens.get(pos).is_some_and(|token| token.kind == Kind::Word)
     }
 
-    fn modules_around(&self) -> Vec<String> {
-        self.inside.iter().map(|(name, _)| name.clone()).collect()
+    fn parent_module_names(&self) -> Vec<String> {
+        self.parent_modules.iter().map(|(name, _)| name.clone()).collect()
     }
 
     /// Parses the next item, or skips one token.
     fn step(&mut self, source: &mut Source) {
-        let token = &self.tokens[self.at];
+        let token = &self.tokens[self.pos];
         match token.text.as_str() {
-            "{" if token.kind == Kind::Mark => self.depth += 1,
-            "}" if token.kind == Kind::Mark => {
+            "{" if token.kind == Kind::Punct => self.depth += 1,
+            "}" if token.kind == Kind::Punct => {
                 self.depth = self.depth.saturating_sub(1);
-                self.inside.retain(|(_, depth)| *depth <= self.depth);
+                self.parent_modules.retain(|(_, depth)| *depth <= self.depth);
             }
-            "#" if token.kind == Kind::Mark => return self.attribute(),
-            "mod" if self.is_word(self.at + 1) => return self.module(source),
+            "#" if token.kind == Kind::Punct => return self.parse_attribute(),
+            "mod" if self.is_word(self.pos + 1) => return self.parse_module(source),
             "use" if token.kind == Kind::Word => {
-                self.at += 1;
-                if self.text(self.at) == "::" {
-                    self.at += 1;
+                self.pos += 1;
+                if self.text(self.pos) == "::" {
+                    self.pos += 1;
                 }
-                return self.tree(Vec::new(), true, source);
+                return self.parse_path(Vec::new(), true, source);
             }
             _ if token.kind == Kind::Word => {
-                let begins = self.at == 0 || ![".", "::"].contains(&self.text(self.at - 1));
-                if begins && self.text(self.at + 1) == "::" {
-                    return self.tree(Vec::new(), false, source);
+                let starts_path = self.pos == 0 || ![".", "::"].contains(&self.text(self.pos - 1));
+                if starts_path && self.text(self.pos + 1) == "::" {
+                    return self.parse_path(Vec::new(), false, source);
                 }
             }
             _ => {}
         }
-        self.at += 1;
+        self.pos += 1;
     }
 
     /// Parses `mod name;` or `mod name {`.
-    fn module(&mut self, source: &mut Source) {
-        let name = self.text(self.at + 1).to_owned();
-        match self.text(self.at + 2) {
+    fn parse_module(&mut self, source: &mut Source) {
+        let name = self.text(self.pos + 1).to_owned();
+        match self.text(self.pos + 2) {
             ";" => {
-                let inside = self.modules_around();
+                let parent_modules = self.parent_module_names();
                 source.modules.push(Module {
                     name,
-                    at: self.path_attribute.take(),
-                    inside,
+                    path_attribute: self.path_attribute.take(),
+                    parent_modules,
                 });
             }
             "{" => {
                 self.depth += 1;
-                self.inside.push((name, self.depth));
+                self.parent_modules.push((name, self.depth));
             }
             _ => {}
         }
-        self.at += 3;
+        self.pos += 3;
     }
 
     /// Parses a path. In a `use`, it may also be a tree, such as `a::{b, c::*}`, or a renamed import.
-    fn tree(&mut self, mut path: Vec<String>, is_use: bool, source: &mut Source) {
-        let line = self.tokens.get(self.at).map_or(0, |token| token.line);
+    fn parse_path(&mut self, mut path: Vec<String>, is_use: bool, source: &mut Source) {
+        let line = self.tokens.get(self.pos).map_or(0, |token| token.line);
         loop {
-            let word = self.text(self.at).to_owned();
+            let word = self.text(self.pos).to_owned();
             if is_use && word == "{" {
-                self.at += 1;
-                while self.at < self.tokens.len() && self.text(self.at) != "}" {
-                    let begin = self.at;
-                    if self.text(self.at) != "," {
-                        self.tree(path.clone(), true, source);
+                self.pos += 1;
+                while self.pos < self.tokens.len() && self.text(self.pos) != "}" {
+                    let start = self.pos;
+                    if self.text(self.pos) != "," {
+                        self.parse_path(path.clone(), true, source);
                     }
-                    // Skips a token that isn't valid here, so that the loop always ends.
-                    self.at += usize::from(self.at == begin);
+                    // Skip any unexpected token, so that the loop always makes progress.
+                    self.pos += usize::from(self.pos == start);
                 }
-                self.at += 1;
+                self.pos += 1;
                 return;
             }
-            if !(self.is_word(self.at) || is_use && word == "*") {
+            if !(self.is_word(self.pos) || is_use && word == "*") {
                 break;
             }
             path.push(word);
-            self.at += 1;
-            if self.text(self.at) != "::" {
+            self.pos += 1;
+            if self.text(self.pos) != "::" {
                 break;
             }
-            self.at += 1;
+            self.pos += 1;
         }
-        if is_use && self.text(self.at) == "as" {
-            self.at += 2;
+        if is_use && self.text(self.pos) == "as" {
+            self.pos += 2;
         }
         // `a::{self}` imports `a`.
         if path.len() > 1 && path.last().is_some_and(|last| last == "self") {
             path.pop();
         }
         if path.is_empty() {
-            self.at += 1;
+            self.pos += 1;
         } else {
             source.uses.push(Use {
                 line,
                 path,
-                inside: self.modules_around(),
+                parent_modules: self.parent_module_names(),
             });
         }
     }
 
     /// Parses `#[…]` or `#![…]`.
-    fn attribute(&mut self) {
-        self.at += 1;
-        if self.text(self.at) == "!" {
-            self.at += 1;
+    fn parse_attribute(&mut self) {
+        self.pos += 1;
+        if self.text(self.pos) == "!" {
+            self.pos += 1;
         }
-        if self.text(self.at) != "[" {
+        if self.text(self.pos) != "[" {
             return;
         }
-        let begin = self.at;
-        let mut open = 0_usize;
-        while self.at < self.tokens.len() {
-            match self.text(self.at) {
-                "[" => open += 1,
-                "]" => open -= 1,
+        let start = self.pos;
+        let mut nesting = 0_usize;
+        while self.pos < self.tokens.len() {
+            match self.text(self.pos) {
+                "[" => nesting += 1,
+                "]" => nesting -= 1,
                 _ => {}
             }
-            self.at += 1;
-            if open == 0 {
+            self.pos += 1;
+            if nesting == 0 {
                 break;
             }
         }
-        let inner = &self.tokens[begin..self.at];
+        let inner = &self.tokens[start..self.pos];
         if inner.get(1).is_some_and(|token| token.text == "path") {
             self.path_attribute = inner
                 .iter()
-                .find(|token| token.kind == Kind::Text)
+                .find(|token| token.kind == Kind::Literal)
                 .map(|token| token.text.clone());
         }
     }
 }
 
-/// Splits a text into tokens. Comments are left out, and each literal is one token that isn't a word.
-fn tokens(text: &str) -> Vec<Token> {
+/// Tokenizes Rust source, dropping comments. Each string or character literal becomes a single token.
+fn tokenize(text: &str) -> Vec<Token> {
     let characters: Vec<char> = text.chars().collect();
     let mut tokens = Vec::new();
-    let (mut at, mut line) = (0, 1);
-    while at < characters.len() {
-        let begin = at;
-        let character = characters[at];
-        let next = characters.get(at + 1).copied().unwrap_or(' ');
+    let (mut pos, mut line) = (0, 1);
+    while pos < characters.len() {
+        let start = pos;
+        let character = characters[pos];
+        let next = characters.get(pos + 1).copied().unwrap_or(' ');
         let mut token = None;
         if character == '/' && next == '/' {
-            at = position_of(&characters, at, |c| c == '\n');
+            pos = position_of(&characters, pos, |c| c == '\n');
         } else if character == '/' && next == '*' {
-            at = after_block_comment(&characters, at);
-        } else if let Some(end) = after_literal(&characters, at) {
-            at = end;
-            let literal: String = characters[begin..end].iter().collect();
-            token = Some((Kind::Text, literal.trim_matches('"').to_owned()));
+            pos = after_block_comment(&characters, pos);
+        } else if let Some(end) = after_literal(&characters, pos) {
+            pos = end;
+            let literal: String = characters[start..end].iter().collect();
+            token = Some((Kind::Literal, literal.trim_matches('"').to_owned()));
         } else if character.is_alphanumeric() || character == '_' {
-            at = position_of(&characters, at, |c| !(c.is_alphanumeric() || c == '_'));
-            token = Some((Kind::Word, characters[begin..at].iter().collect()));
+            pos = position_of(&characters, pos, |c| !(c.is_alphanumeric() || c == '_'));
+            token = Some((Kind::Word, characters[start..pos].iter().collect()));
         } else if character == ':' && next == ':' {
-            at += 2;
-            token = Some((Kind::Mark, "::".to_owned()));
+            pos += 2;
+            token = Some((Kind::Punct, "::".to_owned()));
         } else {
-            at += 1;
+            pos += 1;
             if !character.is_whitespace() {
-                token = Some((Kind::Mark, character.to_string()));
+                token = Some((Kind::Punct, character.to_string()));
             }
         }
         if let Some((kind, text)) = token {
             tokens.push(Token { kind, text, line });
         }
-        line += characters[begin..at].iter().filter(|c| **c == '\n').count();
+        line += characters[start..pos].iter().filter(|c| **c == '\n').count();
     }
     tokens
 }
 
-/// Returns the first position from `at` on at which `holds` is true, or the end.
-fn position_of(characters: &[char], at: usize, holds: impl Fn(char) -> bool) -> usize {
-    characters[at..]
+/// Returns the index of the first character at or after `pos` that matches `predicate`, or the input length if none
+/// does.
+fn position_of(characters: &[char], pos: usize, predicate: impl Fn(char) -> bool) -> usize {
+    characters[pos..]
         .iter()
-        .position(|c| holds(*c))
-        .map_or(characters.len(), |ahead| at + ahead)
+        .position(|c| predicate(*c))
+        .map_or(characters.len(), |offset| pos + offset)
 }
 
 /// Returns the position after a block comment. Block comments can be nested.
-fn after_block_comment(characters: &[char], mut at: usize) -> usize {
-    let mut open = 0_usize;
-    while at < characters.len() {
-        match (characters[at], characters.get(at + 1)) {
+fn after_block_comment(characters: &[char], mut pos: usize) -> usize {
+    let mut nesting = 0_usize;
+    while pos < characters.len() {
+        match (characters[pos], characters.get(pos + 1)) {
             ('/', Some('*')) => {
-                open += 1;
-                at += 2;
+                nesting += 1;
+                pos += 2;
             }
             ('*', Some('/')) => {
-                open -= 1;
-                at += 2;
+                nesting -= 1;
+                pos += 2;
             }
-            _ => at += 1,
+            _ => pos += 1,
         }
-        if open == 0 {
+        if nesting == 0 {
             break;
         }
     }
-    at
+    pos
 }
 
-/// Returns the position after the literal that starts at `at`, if there is one: `"…"` or `r#"…"#`, also with a `b` or
-/// `c` before it, or `'x'`. A lifetime isn't a literal.
-fn after_literal(characters: &[char], at: usize) -> Option<usize> {
-    let at_or = |at: usize| characters.get(at).copied().unwrap_or(' ');
-    let after_word = at > 0 && (at_or(at - 1).is_alphanumeric() || at_or(at - 1) == '_');
-    let mut quote = at;
-    if ['b', 'c'].contains(&at_or(quote)) && !after_word {
+/// Returns the end of the string or character literal that starts at `pos`, if any. Handles raw, byte and C strings,
+/// and doesn't mistake lifetimes for character literals.
+fn after_literal(characters: &[char], pos: usize) -> Option<usize> {
+    let char_at = |pos: usize| characters.get(pos).copied().unwrap_or(' ');
+    let after_word = pos > 0 && (char_at(pos - 1).is_alphanumeric() || char_at(pos - 1) == '_');
+    let mut quote = pos;
+    if ['b', 'c'].contains(&char_at(quote)) && !after_word {
         quote += 1;
     }
-    if at_or(quote) == 'r' && !after_word {
+    if char_at(quote) == 'r' && !after_word {
         let hashes = characters[quote + 1..].iter().take_while(|c| **c == '#').count();
-        if at_or(quote + 1 + hashes) == '"' {
+        if char_at(quote + 1 + hashes) == '"' {
             let mut end = quote + 2 + hashes;
             while end < characters.len() {
-                if at_or(end) == '"' && (1..=hashes).all(|ahead| at_or(end + ahead) == '#') {
+                if char_at(end) == '"' && (1..=hashes).all(|offset| char_at(end + offset) == '#') {
                     return Some(end + 1 + hashes);
                 }
                 end += 1;
@@ -303,21 +304,21 @@ fn after_literal(characters: &[char], at: usize) -> Option<usize> {
             return Some(end);
         }
     }
-    match at_or(quote) {
+    match char_at(quote) {
         '"' => Some(after_quoted(characters, quote, '"')),
-        '\'' if at_or(quote + 1) == '\\' || at_or(quote + 2) == '\'' => Some(after_quoted(characters, quote, '\'')),
+        '\'' if char_at(quote + 1) == '\\' || char_at(quote + 2) == '\'' => Some(after_quoted(characters, quote, '\'')),
         _ => None,
     }
 }
 
 /// Returns the position after the closing quote. A backslash escapes the next character.
 fn after_quoted(characters: &[char], quote: usize, closing: char) -> usize {
-    let mut at = quote + 1;
-    while at < characters.len() {
-        match characters[at] {
-            '\\' => at += 2,
-            c if c == closing => return at + 1,
-            _ => at += 1,
+    let mut pos = quote + 1;
+    while pos < characters.len() {
+        match characters[pos] {
+            '\\' => pos += 2,
+            c if c == closing => return pos + 1,
+            _ => pos += 1,
         }
     }
     characters.len()

@@ -1,8 +1,9 @@
-//! Adds one violation of each rule to a small valid tree, and verifies that it is found.
+//! Tests the checks themselves: breaks each rule in an otherwise valid tree and verifies that the violation is
+//! reported.
 
 use super::{Tree, check};
 
-/// Adds one file to a small valid tree, and returns the violations. The crate's root declares the layers of the tree.
+/// Adds one file to a small valid tree and returns the resulting violations.
 fn violations_with(path: &str, text: &str) -> Vec<String> {
     let mut tree: Tree = [
         (
@@ -30,12 +31,12 @@ fn violations_with(path: &str, text: &str) -> Vec<String> {
     check(&tree)
 }
 
-/// Adds a file, and expects exactly one violation that contains `what`.
-fn expect_violation(path: &str, text: &str, what: &str) {
-    let found = violations_with(path, text);
+/// Adds a file, and expects exactly one violation that contains `expected`.
+fn expect_violation(path: &str, text: &str, expected: &str) {
+    let violations = violations_with(path, text);
     assert!(
-        found.len() == 1 && found[0].contains(what),
-        "expected one violation with `{what}`, got {found:#?}"
+        violations.len() == 1 && violations[0].contains(expected),
+        "expected one violation with `{expected}`, got {violations:#?}"
     );
 }
 
@@ -68,7 +69,7 @@ fn upward_import_is_found_in_every_form() {
 #[test]
 fn banned_crate_or_item_is_found() {
     let file = "src/registry/extra.rs";
-    for (import, what) in [
+    for (import, expected) in [
         ("use tokio::sync::mpsc;", "`registry` must not use `tokio`"),
         ("fn f() { tokio::spawn(g()); }", "`registry` must not use `tokio`"),
         (
@@ -82,7 +83,7 @@ fn banned_crate_or_item_is_found() {
         ("use std::time;", "`registry` must not use `std::time::Instant`"),
         ("use std::time::*;", "`registry` must not use `std::time::Instant`"),
     ] {
-        expect_violation(file, &format!("//! More.\n{import}\n"), what);
+        expect_violation(file, &format!("//! More.\n{import}\n"), expected);
     }
     expect_violation(
         "src/node/mod.rs",
@@ -136,26 +137,26 @@ fn layer_without_rules_is_found() {
     let mut tree = Tree::new();
     tree.insert("src/lib.rs".to_owned(), "//! Root.\npub mod attic;\n".to_owned());
     tree.insert("src/attic.rs".to_owned(), "//! Old things.\n".to_owned());
-    let found = check(&tree);
+    let violations = check(&tree);
     assert!(
-        found.len() == 1 && found[0].contains("layer `attic` has no import rules"),
-        "{found:?}"
+        violations.len() == 1 && violations[0].contains("layer `attic` has no import rules"),
+        "{violations:?}"
     );
 }
 
 #[test]
 fn import_cycle_is_found() {
-    let found = violations_with("src/registry/extra.rs", "//! More.\nuse crate::node;\n");
+    let violations = violations_with("src/registry/extra.rs", "//! More.\nuse crate::node;\n");
     assert!(
-        !found.iter().any(|line| line.contains("cycle")),
-        "registry -> node alone: {found:?}"
+        !violations.iter().any(|line| line.contains("cycle")),
+        "registry -> node alone: {violations:?}"
     );
-    let found = violations_with("src/model/id.rs", "//! Ids.\nuse crate::registry;\npub struct Id;\n");
+    let violations = violations_with("src/model/id.rs", "//! Ids.\nuse crate::registry;\npub struct Id;\n");
     assert!(
-        found
+        violations
             .iter()
             .any(|line| line.contains("cycle: model -> registry -> model")),
-        "{found:?}"
+        "{violations:?}"
     );
 }
 
@@ -175,7 +176,11 @@ fn invalid_rust_never_makes_the_parser_panic() {
 fn fragments_and_private_terms_in_comments_are_found() {
     let file = "src/registry/extra.rs";
     expect_violation(file, "//! More.\n/// Whose lease.\nfn f() {}\n", "begins with `Whose`");
-    expect_violation(file, "//! More.\n// A Crowd.\nfn f() {}\n", "`Crowd` isn't a term");
+    expect_violation(
+        file,
+        "//! More.\n// A Crowd.\nfn f() {}\n",
+        "`Crowd` isn't a standard term",
+    );
     let good = "//! More.\n/// Returns the lease,\n/// Which is `planted`.\nfn f() {}\n";
     assert_eq!(violations_with(file, good), Vec::<String>::new());
 }
