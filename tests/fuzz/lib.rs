@@ -1,4 +1,4 @@
-//! The fuzz targets as a library, so that the programs for libFuzzer don't build them separately.
+//! The fuzz targets as a library, so that they are compiled once for all libFuzzer binaries.
 
 mod targets;
 
@@ -10,17 +10,17 @@ use targets::raft;
 
 /// Runs a target with an input. Panics if it finds a bug.
 pub fn run(target: &str, bytes: &[u8]) {
-    targets::named(target).run(bytes);
+    targets::by_name(target).run(bytes);
 }
 
-/// Writes the seeds of a target to a folder.
+/// Writes a target's seed inputs to `dir`.
 ///
 /// # Errors
-/// Returns the errors of the file system.
-pub fn write_seeds(target: &str, folder: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    for (number, seed) in targets::named(target).seeds().iter().enumerate() {
-        fs::write(folder.join(format!("seed-{number}")), seed)?;
+/// Returns an error if the directory or a seed file can't be written.
+pub fn write_seeds(target: &str, dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    for (number, seed) in targets::by_name(target).seeds().iter().enumerate() {
+        fs::write(dir.join(format!("seed-{number}")), seed)?;
     }
     Ok(())
 }

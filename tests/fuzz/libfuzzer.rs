@@ -1,5 +1,5 @@
-//! The libFuzzer program of one target, which has the name of the binary. If `FUZZ_SEEDS` names a folder, the program
-//! first writes the target's seeds there.
+//! The libFuzzer entry point. The binary name selects the fuzz target. If `FUZZ_SEEDS` is set, the target's seed inputs
+//! are first written to that directory.
 
 #![no_main]
 
@@ -7,8 +7,8 @@ const TARGET: &str = env!("CARGO_BIN_NAME");
 
 libfuzzer_sys::fuzz_target!(
     init: {
-        if let Some(folder) = std::env::var_os("FUZZ_SEEDS") {
-            roster_fuzz::write_seeds(TARGET, folder.as_ref()).expect("the folder is writable");
+        if let Some(dir) = std::env::var_os("FUZZ_SEEDS") {
+            roster_fuzz::write_seeds(TARGET, dir.as_ref()).expect("the seed directory is writable");
         }
     },
     |bytes: &[u8]| roster_fuzz::run(TARGET, bytes)

@@ -1,5 +1,5 @@
-//! Responses that a follower reads from its leader, or a client from any server: results, errors and records. The first
-//! byte selects the kind of response.
+//! Fuzzes the decoding of responses (results, errors and records) from a leader to a follower or from a server to a
+//! client. The first byte selects the response type.
 
 use std::time::Duration;
 
@@ -16,72 +16,72 @@ use roster::{
 
 use super::{Verdict, sample};
 
-const READERS: &[fn(&[u8]) -> Verdict] = &[reply, renewals, record, node_info, position, status, proto_status];
+const DECODERS: &[fn(&[u8]) -> Verdict] = &[reply, renewals, record, node_info, position, status, proto_status];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     match bytes.split_first() {
-        Some((&which, bytes)) => READERS[usize::from(which) % READERS.len()](bytes),
+        Some((&tag, bytes)) => DECODERS[usize::from(tag) % DECODERS.len()](bytes),
         None => Verdict::Rejected,
     }
 }
 
-fn message<M: Message + Default>(bytes: &[u8], read: impl FnOnce(M) -> Verdict) -> Verdict {
-    M::decode(bytes).map_or(Verdict::Rejected, read)
+fn with_decoded<M: Message + Default>(bytes: &[u8], check: impl FnOnce(M) -> Verdict) -> Verdict {
+    M::decode(bytes).map_or(Verdict::Rejected, check)
 }
 
 fn reply(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent| {
-        let read = reply::reply_from_proto(sent);
-        if let Ok((index, answer)) = &read {
-            let again =
-                reply::reply_from_proto(reply::reply_to_proto(*index, answer)).expect("an encoded reply is valid");
-            assert_eq!(again, (*index, answer.clone()));
+    with_decoded(bytes, |message| {
+        let result = reply::reply_from_proto(message);
+        if let Ok((index, command_reply)) = &result {
+            let round_tripped = reply::reply_from_proto(reply::reply_to_proto(*index, command_reply))
+                .expect("an encoded reply is valid");
+            assert_eq!(round_tripped, (*index, command_reply.clone()));
         }
-        Verdict::of(&read)
+        Verdict::from_result(&result)
     })
 }
 
 fn renewals(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent| {
-        let read = reply::renewals_from_proto(&sent);
-        if let Ok((renewals, revision)) = &read {
-            let again = reply::renewals_to_proto(renewals, *revision);
+    with_decoded(bytes, |message| {
+        let result = reply::renewals_from_proto(&message);
+        if let Ok((renewals, revision)) = &result {
+            let round_tripped = reply::renewals_to_proto(renewals, *revision);
             assert_eq!(
-                reply::renewals_from_proto(&again).expect("encoded renewals are valid"),
+                reply::renewals_from_proto(&round_tripped).expect("encoded renewals are valid"),
                 (renewals.clone(), *revision)
             );
         }
-        Verdict::of(&read)
+        Verdict::from_result(&result)
     })
 }
 
 fn record(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent: v1::Instance| {
-        let read = instance::instance_from_proto(sent);
-        if let Ok(record) = &read {
-            let written = instance::instance_to_proto(record);
+    with_decoded(bytes, |message: v1::Instance| {
+        let result = instance::instance_from_proto(message);
+        if let Ok(record) = &result {
+            let encoded = instance::instance_to_proto(record);
             assert_eq!(
-                instance::instance_from_proto(written).expect("an encoded record is valid"),
+                instance::instance_from_proto(encoded).expect("an encoded record is valid"),
                 *record
             );
         }
-        Verdict::of(&read)
+        Verdict::from_result(&result)
     })
 }
 
 fn node_info(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent| {
-        let read = initial_members_from_proto(vec![sent]);
-        if let Ok(members) = &read {
-            let again = members.iter().map(member_to_node_info).collect();
-            let again = initial_members_from_proto(again).expect("an encoded member is valid");
-            assert_eq!(again, *members);
+    with_decoded(bytes, |message| {
+        let result = initial_members_from_proto(vec![message]);
+        if let Ok(members) = &result {
+            let round_tripped = members.iter().map(member_to_node_info).collect();
+            let round_tripped = initial_members_from_proto(round_tripped).expect("an encoded member is valid");
+            assert_eq!(round_tripped, *members);
         }
-        Verdict::of(&read)
+        Verdict::from_result(&result)
     })
 }
 
-/// Reads a position as the start of a watch.
+/// Decodes a resume position by embedding it in a watch request.
 fn position(bytes: &[u8]) -> Verdict {
     let start = |position| {
         let request = v1::WatchRequest {
@@ -94,12 +94,12 @@ fn position(bytes: &[u8]) -> Verdict {
         };
         request::watch(request, &Path::Root).map(|watch| watch.start)
     };
-    message(bytes, |sent| {
-        let read = start(sent);
-        if let Ok(request::WatchStart::After(position)) = read {
-            assert_eq!(start(position_to_proto(position)), read);
+    with_decoded(bytes, |message| {
+        let result = start(message);
+        if let Ok(request::WatchStart::After(position)) = result {
+            assert_eq!(start(position_to_proto(position)), result);
         }
-        Verdict::of(&read)
+        Verdict::from_result(&result)
     })
 }
 
@@ -109,17 +109,17 @@ fn status(bytes: &[u8]) -> Verdict {
 }
 
 fn proto_status(bytes: &[u8]) -> Verdict {
-    message(bytes, |status| check_error(ApiError::from_proto(&status)))
+    with_decoded(bytes, |status| check_error(ApiError::from_proto(&status)))
 }
 
-fn check_error(detail: Option<ApiError>) -> Verdict {
-    let Some(detail) = detail else {
+fn check_error(error: Option<ApiError>) -> Verdict {
+    let Some(error) = error else {
         return Verdict::Rejected;
     };
-    // The error of another server may exceed the limits of this one. It is truncated then, and must round-trip
-    // afterwards.
-    let once = ApiError::from_status(&detail.into_status()).expect("an encoded error is valid");
-    assert_eq!(ApiError::from_status(&once.clone().into_status()), Some(once));
+    // An error from another server may exceed our size limits, so the first encoding may truncate it. After that it
+    // must round-trip unchanged.
+    let truncated = ApiError::from_status(&error.into_status()).expect("an encoded error is valid");
+    assert_eq!(ApiError::from_status(&truncated.clone().into_status()), Some(truncated));
     Verdict::Accepted
 }
 
@@ -140,22 +140,22 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         cluster_id: ClusterId::new(9).expect("nonzero id"),
         revision: Revision(7),
     };
-    let whole = vec![
+    let other_seeds = vec![
         (1, renewals),
         (2, instance::encoded(&sample::record("web", "1", Some(7))).to_vec()),
         (3, member_to_node_info(&member).encode_to_vec()),
         (4, position_to_proto(position).encode_to_vec()),
-        (5, detail().into_status().details().to_vec()),
-        (6, detail().into_proto().encode_to_vec()),
+        (5, sample_error().into_status().details().to_vec()),
+        (6, sample_error().into_proto().encode_to_vec()),
     ];
     let replies = replies().into_iter().map(|bytes| (0, bytes));
     replies
-        .chain(whole)
-        .map(|(which, bytes)| [vec![which], bytes].concat())
+        .chain(other_seeds)
+        .map(|(tag, bytes)| [vec![tag], bytes].concat())
         .collect()
 }
 
-fn detail() -> ApiError {
+fn sample_error() -> ApiError {
     ApiError {
         outcome: Some(WriteOutcome::Unknown),
         leader: Some("n1".into()),
@@ -199,11 +199,11 @@ fn replies() -> Vec<Vec<u8>> {
     results
         .into_iter()
         .map(|result| {
-            let answer = CommandReply {
+            let command_reply = CommandReply {
                 revision: Revision(9),
                 result,
             };
-            reply::reply_to_proto(LogIndex(12), &answer).encode_to_vec()
+            reply::reply_to_proto(LogIndex(12), &command_reply).encode_to_vec()
         })
         .collect()
 }

@@ -1,6 +1,6 @@
-//! The state machine with arbitrary entries. After each entry, all invariants must hold, and the changes must match the
-//! state. A second replica, which restarts from a snapshot half-way, must return the same results. A naive model must
-//! return them, too, if the entries were generated from choices.
+//! Fuzzes the state machine with arbitrary entries. After each entry, all invariants must hold and the emitted changes
+//! must match the state. A second replica, restored from a snapshot halfway through, must return the same results.
+//! Generated entries (as opposed to decoded ones) are also checked against a naive reference model.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,29 +28,29 @@ mod naive;
 
 use naive::{NaiveModel, unify_attempts};
 
-/// The maximum number of entries of one input, so that it runs quickly.
+/// The maximum number of entries per input, to keep each run fast.
 const ENTRIES_MAX: usize = 24;
-/// The limit of the generated stamps. The naive model doesn't handle overflows.
-const STAMP_MAX: u64 = 1 << 60;
+/// The upper bound on generated lease timestamps. The naive model doesn't handle overflow.
+const TIMESTAMP_MAX: u64 = 1 << 60;
 
-/// The first byte selects how entries are made: an even one generates them from choices, an odd one decodes them like a
-/// follower. The second byte selects the limits.
+/// If the first byte is even, the input drives an entry generator. If it is odd, the input is decoded as Protobuf
+/// entries. The second byte selects default or tight limits.
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let mut input = Input::new(bytes);
-    let chosen = input.byte().is_multiple_of(2);
+    let use_generator = input.byte().is_multiple_of(2);
     let settings = if input.byte().is_multiple_of(2) {
         Settings::default()
     } else {
-        sample::TIGHT
+        sample::TIGHT_LIMITS
     };
-    let entries = if chosen {
-        choose_entries(input)
+    let entries = if use_generator {
+        generate_entries(input)
     } else {
-        read_entries(input.rest())
+        decode_entries(input.rest())
     };
-    let mut world = World::new(settings, chosen);
-    for (at, entry) in entries.iter().enumerate() {
-        world.apply(entry, at * 2 == entries.len());
+    let mut replicas = Replicas::new(settings, use_generator);
+    for (index, entry) in entries.iter().enumerate() {
+        replicas.apply(entry, index * 2 == entries.len());
     }
     if entries.is_empty() {
         Verdict::Rejected
@@ -59,14 +59,14 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     }
 }
 
-struct World {
+struct Replicas {
     first: Registry,
     second: Registry,
     naive: Option<NaiveModel>,
     view: BTreeMap<InstanceKey, std::sync::Arc<roster::model::Instance>>,
 }
 
-impl World {
+impl Replicas {
     fn new(settings: Settings, with_naive: bool) -> Self {
         Self {
             first: sample::registry(settings.clone()),
@@ -78,7 +78,7 @@ impl World {
 
     fn apply(&mut self, entry: &Entry, restore_before: bool) {
         if restore_before {
-            self.second = Registry::from_state(restored(self.second.state()));
+            self.second = Registry::from_state(restore_from_snapshot(self.second.state()));
         }
         let applied = self.first.apply(entry);
         assert_invariants(self.first.state());
@@ -90,7 +90,7 @@ impl World {
         assert_eq!(items(self.first.state()), items(self.second.state()));
         assert_eq!(self.first.next_deadline(), self.second.next_deadline());
         if let Some(naive) = &mut self.naive {
-            assert_eq!(without_problems(applied), naive.apply(entry));
+            assert_eq!(normalize_problems(applied), naive.apply(entry));
         }
     }
 
@@ -114,13 +114,13 @@ fn items(state: &State) -> Vec<SnapshotItem> {
     state.items().collect()
 }
 
-fn restored(state: &State) -> State {
+fn restore_from_snapshot(state: &State) -> State {
     let items = items(state).into_iter().map(Ok::<_, InvalidSnapshot>);
     State::from_items(items).expect("snapshot of a valid state")
 }
 
-/// Gives all invalid fields the same problem, because the naive model doesn't tell them apart.
-fn without_problems(mut applied: Applied) -> Applied {
+/// Normalizes the `problem` in `InvalidField` rejections, because the naive model doesn't distinguish between problems.
+fn normalize_problems(mut applied: Applied) -> Applied {
     for reply in &mut applied.replies {
         if let Err(Rejection::InvalidField { problem, .. }) = &mut reply.result {
             *problem = FieldProblem::DuplicateKey;
@@ -129,21 +129,21 @@ fn without_problems(mut applied: Applied) -> Applied {
     applied
 }
 
-/// Decodes entries as another node sends them. Each has its length in the two bytes before it.
-fn read_entries(mut bytes: &[u8]) -> Vec<Entry> {
+/// Decodes a sequence of Protobuf entries, each with a two-byte length prefix. Invalid entries are skipped.
+fn decode_entries(mut bytes: &[u8]) -> Vec<Entry> {
     let mut entries = Vec::new();
     while let Some((length, rest)) = bytes.split_first_chunk::<2>()
         && entries.len() < ENTRIES_MAX
     {
         let (message, rest) = rest.split_at(usize::from(u16::from_le_bytes(*length)).min(rest.len()));
         bytes = rest;
-        let read = internal::Entry::decode(message).ok().map(log::entry_from_proto);
-        entries.extend(read.and_then(Result::ok));
+        let result = internal::Entry::decode(message).ok().map(log::entry_from_proto);
+        entries.extend(result.and_then(Result::ok));
     }
     entries
 }
 
-fn choose_entries(mut input: Input<'_>) -> Vec<Entry> {
+fn generate_entries(mut input: Input<'_>) -> Vec<Entry> {
     let mut entries = Vec::new();
     let mut now_ms = 0_u64;
     while !input.is_empty() && entries.len() < ENTRIES_MAX {
@@ -151,9 +151,9 @@ fn choose_entries(mut input: Input<'_>) -> Vec<Entry> {
             step @ 0..200 => now_ms + u64::from(step) * 20,
             step @ 200..240 => now_ms.saturating_sub(u64::from(step) * 10),
             240..252 => now_ms + 24 * 60 * 60 * 1_000,
-            _ => input.number() % (STAMP_MAX / 1_000_000),
+            _ => input.number() % (TIMESTAMP_MAX / 1_000_000),
         };
-        now_ms = now_ms.min(STAMP_MAX / 1_000_000);
+        now_ms = now_ms.min(TIMESTAMP_MAX / 1_000_000);
         let renewals: BTreeSet<LeaseId> = (0..input.below(6)).map(|_| lease_id(&mut input)).collect();
         let requests = (0..input.below(6)).map(|_| request(&mut input)).collect();
         entries.push(Entry {
@@ -193,13 +193,13 @@ fn lease_id(input: &mut Input<'_>) -> LeaseId {
 
 fn incarnation(input: &mut Input<'_>) -> Incarnation {
     Incarnation(match input.byte() {
-        life @ 0..250 => u64::from(life % 5),
+        byte @ 0..250 => u64::from(byte % 5),
         _ => input.number() >> 1,
     })
 }
 
-fn expected(input: &mut Input<'_>) -> Option<Revision> {
-    input.chance(40).then(|| Revision(u64::from(input.below(16))))
+fn expected_revision(input: &mut Input<'_>) -> Option<Revision> {
+    input.with_probability(40).then(|| Revision(u64::from(input.below(16))))
 }
 
 fn spec(input: &mut Input<'_>) -> InstanceSpec {
@@ -217,7 +217,7 @@ fn words(input: &mut Input<'_>) -> BTreeSet<String> {
     (0..count).map(|_| format!("w{}", input.below(80))).collect()
 }
 
-/// Generates a request. Half of the requests have one of four ids.
+/// Generates a request. Half of the requests get an id from a pool of four, to exercise deduplication.
 fn request(input: &mut Input<'_>) -> Request {
     let id = match input.below(8) {
         number @ 0..4 => Some(RequestId([number; 16])),
@@ -241,7 +241,7 @@ fn command(input: &mut Input<'_>) -> Command {
                 },
                 _ => Hold::Permanent,
             },
-            expected_mod_revision: expected(input),
+            expected_mod_revision: expected_revision(input),
         }),
         6..8 => Command::BatchRegister(BatchRegister {
             instances: (0..input.below(5)).map(|_| spec(input)).collect(),
@@ -256,12 +256,12 @@ fn command(input: &mut Input<'_>) -> Command {
         8..11 => Command::Update(update(input)),
         11..13 => Command::Deregister(Deregister {
             key: key(input),
-            expected_mod_revision: expected(input),
+            expected_mod_revision: expected_revision(input),
             incarnation: incarnation(input),
-            lease_id: input.chance(60).then(|| lease_id(input)),
+            lease_id: input.with_probability(60).then(|| lease_id(input)),
         }),
         13..15 => Command::GrantLease {
-            lease_id: input.chance(128).then(|| lease_id(input)),
+            lease_id: input.with_probability(128).then(|| lease_id(input)),
             ttl: ttl(input),
         },
         _ => Command::RevokeLease {
@@ -273,32 +273,38 @@ fn command(input: &mut Input<'_>) -> Command {
 fn update(input: &mut Input<'_>) -> Update {
     Update {
         key: key(input),
-        status: input.chance(128).then_some(Status::Down),
-        weight: input.chance(128).then(|| u32::from(input.below(3))),
-        version: input.chance(64).then(|| "v".to_owned()),
+        status: input.with_probability(128).then_some(Status::Down),
+        weight: input.with_probability(128).then(|| u32::from(input.below(3))),
+        version: input.with_probability(64).then(|| "v".to_owned()),
         add_tags: words(input),
         remove_tags: words(input),
         set_metadata: words(input).into_iter().map(|word| (word.clone(), word)).collect(),
         remove_metadata: words(input),
-        expected_mod_revision: expected(input),
+        expected_mod_revision: expected_revision(input),
         incarnation: incarnation(input),
     }
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let mut read = vec![1, 0];
+    let mut encoded_seed = vec![1, 0];
     let mut entry = super::log_record::entry();
     for _ in 0..3 {
         let message = entry.encode_to_vec();
-        read.extend(u16::try_from(message.len()).expect("entry below 64 KiB").to_le_bytes());
-        read.extend(message);
+        encoded_seed.extend(u16::try_from(message.len()).expect("entry below 64 KiB").to_le_bytes());
+        encoded_seed.extend(message);
         entry.stamp_ns += 9_000_000_000;
         entry.commands.pop();
     }
-    // All bytes are valid choices. These generate a few hundred choices of each kind.
-    let chosen = |seed: u8| {
-        let choices = (0..400_u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0] ^ seed);
+    // The generator accepts any input, so a few hundred pseudorandom bytes make a valid seed.
+    let generated_seed = |seed: u8| {
+        let choices = (0..400_u32).map(|index| (index.wrapping_mul(2_654_435_761) >> 13).to_le_bytes()[0] ^ seed);
         [0, seed].into_iter().chain(choices).collect()
     };
-    vec![read, chosen(0), chosen(1), chosen(86), chosen(171)]
+    vec![
+        encoded_seed,
+        generated_seed(0),
+        generated_seed(1),
+        generated_seed(86),
+        generated_seed(171),
+    ]
 }

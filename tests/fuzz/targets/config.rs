@@ -1,4 +1,4 @@
-//! The settings in a node's configuration file. Settings that are accepted must be consistent with each other.
+//! Fuzzes config file parsing. Any config that passes validation must be self-consistent.
 
 use std::collections::BTreeSet;
 
@@ -27,15 +27,15 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
             assert_eq!(addresses.len(), config.initial_cluster.len());
             let timings = config.timings;
             assert!(timings.heartbeat * 2 <= timings.election_min && timings.election_min < timings.election_max);
-            let _either = config.check_initial_cluster();
+            let _result = config.check_initial_cluster();
         }
     }
-    Verdict::of(&config)
+    Verdict::from_result(&config)
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let least = "name = \"n1\"\ndata-dir = \"/var/lib/roster\"\n";
-    let most = r#"
+    let minimal = "name = \"n1\"\ndata-dir = \"/var/lib/roster\"\n";
+    let full = r#"
 name = "n1"
 data-dir = "d"
 client-addr = "0.0.0.0:7400"
@@ -50,5 +50,5 @@ election-max = "1m"
 log = "info,roster::raft=debug"
 log-json = true
 "#;
-    [least, most].map(|text| text.as_bytes().to_vec()).into()
+    [minimal, full].map(|text| text.as_bytes().to_vec()).into()
 }

@@ -1,4 +1,5 @@
-//! Reads choices from an input, for targets that generate what they test. After the last byte, every choice is 0.
+//! Turns fuzzer input into a stream of choices for targets that generate structured data. Yields zeros once the input
+//! is exhausted.
 
 /// The remaining bytes.
 pub(crate) struct Input<'a>(&'a [u8]);
@@ -31,12 +32,12 @@ impl<'a> Input<'a> {
         u64::from_le_bytes(std::array::from_fn(|_| self.byte()))
     }
 
-    /// Returns true for `chances` of 256 possible bytes.
-    pub(crate) fn chance(&mut self, chances: u8) -> bool {
-        self.byte().wrapping_sub(1) < chances
+    /// Returns true with probability `numerator / 256`.
+    pub(crate) fn with_probability(&mut self, numerator: u8) -> bool {
+        self.byte().wrapping_sub(1) < numerator
     }
 
-    /// Returns one of the choices, of which there must be at least one.
+    /// Picks an element of `choices`, which must not be empty.
     pub(crate) fn one_of<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[usize::from(self.byte()) % choices.len()]
     }

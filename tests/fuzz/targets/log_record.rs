@@ -1,4 +1,4 @@
-//! Log records, with the entries and commands that they contain.
+//! Fuzzes the decoding of log entries and their commands.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -18,8 +18,8 @@ use super::{Verdict, sample};
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     match decode_known::<internal::LogRecord>(Bytes::copy_from_slice(bytes)).map(|record| record.payload) {
-        Ok(Some(Payload::Entry(entry))) => Verdict::of(&entry_from_proto(entry).inspect(check)),
-        // The target `peer` reads the other records.
+        Ok(Some(Payload::Entry(entry))) => Verdict::from_result(&entry_from_proto(entry).inspect(check)),
+        // The `peer` target covers the other payload types.
         _ => Verdict::Rejected,
     }
 }

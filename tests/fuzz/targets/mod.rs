@@ -1,12 +1,12 @@
-//! The fuzz targets: the state machine, and every function that reads bytes from the network, the disk or a person.
+//! Fuzz targets for the state machine and for every parser of network, disk or user input.
 //!
-//! A target receives bytes, and returns whether it accepted them. It panics if it finds a bug. No input may make the
+//! A target receives bytes, and reports whether it accepted them. It panics if it finds a bug. No input may make the
 //! tested code panic, and accepted input must pass the checks of the target. libFuzzer runs the targets with coverage
 //! feedback (`scripts/fuzz`). The normal tests run them with their seeds, the stored corpus, and mutations of both
 //! (`main.rs`).
 //!
-//! The seeds are valid inputs that the current code encodes, so they are never outdated. A target must accept its
-//! seeds. One that rejects everything at the first byte would test nothing, and therefore fails.
+//! Seeds are valid inputs produced by the current encoders, so they never go stale. Every target must accept its own
+//! seeds, which guards against a target that rejects all input and tests nothing.
 
 mod answer;
 mod apply;
@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
 
 impl Verdict {
     /// Returns `Accepted` if the input was decoded.
-    fn of<T, E>(result: &Result<T, E>) -> Self {
+    fn from_result<T, E>(result: &Result<T, E>) -> Self {
         if result.is_ok() { Self::Accepted } else { Self::Rejected }
     }
 }
@@ -82,7 +82,7 @@ pub(crate) const TARGETS: &[Target] = &[
 ///
 /// # Panics
 /// Panics if the target is unknown.
-pub(crate) fn named(name: &str) -> &'static Target {
+pub(crate) fn by_name(name: &str) -> &'static Target {
     let found = TARGETS.iter().find(|target| target.name == name);
     found.unwrap_or_else(|| panic!("unknown target {name}"))
 }

@@ -1,5 +1,5 @@
-//! Names, keys and ids that are parsed from text. They must print as they were written, and contain nothing that is
-//! unsafe in a path, a log line or a terminal.
+//! Fuzzes the parsing of names and ids. Accepted values must round-trip and be safe to use in a path, a log line or a
+//! terminal.
 
 use roster::model::{ClusterId, InstanceId, Namespace, NodeName, ServiceName, Status, limits::NAME_MAX_BYTES};
 
@@ -14,7 +14,7 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let node = NodeName::parse(text);
     if let Ok(name) = &service {
         assert_eq!(name.as_str(), text);
-        assert_harmless(text);
+        assert_safe(text);
         assert!(!text.contains(':'), "{text:?}");
         assert!(
             id.is_ok() && Namespace::parse(text).is_ok(),
@@ -23,11 +23,11 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     }
     if let Ok(id) = &id {
         assert_eq!(id.to_string(), text);
-        assert_harmless(text);
+        assert_safe(text);
     }
     if let Ok(node) = &node {
         assert_eq!(node.as_str(), text);
-        assert_harmless(text);
+        assert_safe(text);
     }
     if let Some(cluster_id) = ClusterId::parse(text) {
         assert_eq!(cluster_id.to_string(), text.to_ascii_lowercase());
@@ -35,10 +35,10 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     if let Some(status) = Status::from_name(text) {
         assert_eq!(Status::from_name(status.name()), Some(status));
     }
-    Verdict::of(&id)
+    Verdict::from_result(&id)
 }
 
-fn assert_harmless(text: &str) {
+fn assert_safe(text: &str) {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-._:".contains(c);
     assert!(
         (1..=NAME_MAX_BYTES).contains(&text.len()) && text.chars().all(allowed),

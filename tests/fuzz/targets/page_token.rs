@@ -1,5 +1,4 @@
-//! Page tokens. Accepted tokens must survive a round trip. The checksum rejects most mutations, so the first byte
-//! can request a valid one.
+//! Fuzzes page token decoding. Accepted tokens must round-trip.
 
 use roster::{
     model::{ClusterId, InstanceKey, LeaseId, Namespace, NodeId, Revision, ServiceKey},
@@ -8,14 +7,19 @@ use roster::{
 
 use super::{Verdict, sample};
 
-/// The first byte of an input to which the target adds a valid checksum before it is decoded.
-const RAW: u8 = 0;
+/// If the input starts with this byte, the target appends a valid checksum. Most mutations would otherwise fail the
+/// checksum and never reach the parser.
+const ADD_CHECKSUM: u8 = 0;
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let text = match bytes.split_first() {
-        Some((&RAW, payload)) => {
-            let sum = crc32c::crc32c(payload).to_be_bytes();
-            payload.iter().chain(&sum).map(|byte| format!("{byte:02x}")).collect()
+        Some((&ADD_CHECKSUM, payload)) => {
+            let checksum = crc32c::crc32c(payload).to_be_bytes();
+            payload
+                .iter()
+                .chain(&checksum)
+                .map(|byte| format!("{byte:02x}"))
+                .collect()
         }
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
@@ -62,9 +66,9 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     ]
     .into_iter()
     .flat_map(|text| {
-        let payload =
-            (0..text.len() / 2 - 4).map(|at| u8::from_str_radix(&text[at * 2..at * 2 + 2], 16).expect("valid hex"));
-        let raw = std::iter::once(RAW).chain(payload).collect();
+        let payload = (0..text.len() / 2 - 4)
+            .map(|index| u8::from_str_radix(&text[index * 2..index * 2 + 2], 16).expect("valid hex"));
+        let raw = std::iter::once(ADD_CHECKSUM).chain(payload).collect();
         [text.clone().into_bytes(), raw]
     })
     .collect()

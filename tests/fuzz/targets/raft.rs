@@ -1,6 +1,5 @@
-//! Messages between nodes, and their conversion to the types of openraft. The first byte selects the kind of message.
-//! openraft asserts its assumptions about messages, so the codec must reject all that violate them. Accepted messages
-//! must round-trip.
+//! Fuzzes the conversion of peer messages to openraft types. The first byte selects the message type. openraft panics
+//! on messages that violate its invariants, so the codec must reject them. Accepted messages must round-trip.
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,18 +10,18 @@ use roster::{
 
 use super::{Verdict, log_record};
 
-/// The codec of the messages. It needs openraft, but not the storage.
+/// The peer message codec, which depends on openraft but not on the storage layer.
 #[path = "../../../src/raft/codec.rs"]
 #[allow(dead_code, reason = "included from src/")]
 mod codec;
 #[path = "../../../src/raft/timings.rs"]
 #[allow(dead_code, unreachable_pub, reason = "included from src/")]
-mod tuning;
+mod timings;
 #[path = "../../../src/raft/types.rs"]
 #[allow(dead_code, missing_docs, unreachable_pub, reason = "included from src/")]
 mod types;
 
-/// Replaces the module of this name, which needs the storage.
+/// A stub for `raft::snapshot`. The real module depends on the storage layer.
 mod snapshot {
     #[derive(Debug)]
     pub(super) enum SnapshotData {}
@@ -30,25 +29,34 @@ mod snapshot {
 
 /// `src/config` expects the timings in `crate::raft`.
 #[allow(unreachable_pub, reason = "public like in src/raft")]
-pub use tuning::*;
+pub use timings::*;
 
-const READERS: &[fn(&[u8]) -> Verdict] = &[append, vote, head, transfer, appended, forward, stored_record, found];
+const DECODERS: &[fn(&[u8]) -> Verdict] = &[
+    append,
+    vote,
+    snapshot_head,
+    transfer,
+    append_response,
+    forward,
+    stored_record,
+    bootstrap,
+];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
     match bytes.split_first() {
-        Some((&which, bytes)) => READERS[usize::from(which) % READERS.len()](bytes),
+        Some((&tag, bytes)) => DECODERS[usize::from(tag) % DECODERS.len()](bytes),
         None => Verdict::Rejected,
     }
 }
 
-fn message<M: Message + Default>(bytes: &[u8], read: impl FnOnce(M) -> Verdict) -> Verdict {
-    M::decode(bytes).map_or(Verdict::Rejected, read)
+fn with_decoded<M: Message + Default>(bytes: &[u8], check: impl FnOnce(M) -> Verdict) -> Verdict {
+    M::decode(bytes).map_or(Verdict::Rejected, check)
 }
 
 fn append(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent: internal::AppendRequest| {
-        let read = codec::append_request_from_proto(sent);
-        if let Ok(request) = &read {
+    with_decoded(bytes, |message: internal::AppendRequest| {
+        let decoded = codec::append_request_from_proto(message);
+        if let Ok(request) = &decoded {
             assert!(request.vote.committed, "only a leader appends");
             let mut last = request.prev_log_id;
             for entry in &request.entries {
@@ -57,99 +65,100 @@ fn append(bytes: &[u8]) -> Verdict {
                 last = Some(entry.log_id);
             }
             assert!(last.is_none_or(|last| last.committed_leader_id().term <= request.vote.leader_id.term));
-            let again = codec::append_request_from_proto(codec::append_request_to_proto(request))
+            let round_tripped = codec::append_request_from_proto(codec::append_request_to_proto(request))
                 .expect("an encoded append request is valid");
-            assert_eq!(format!("{again:?}"), format!("{request:?}"));
+            assert_eq!(format!("{round_tripped:?}"), format!("{request:?}"));
         }
-        Verdict::of(&read)
+        Verdict::from_result(&decoded)
     })
 }
 
 fn vote(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent: internal::VoteRequest| {
-        let vote = codec::vote_from_proto(sent.vote.as_ref());
-        let last = codec::optional_log_id_from_proto(sent.last_log_id.as_ref());
+    with_decoded(bytes, |message: internal::VoteRequest| {
+        let vote = codec::vote_from_proto(message.vote.as_ref());
+        let last = codec::optional_log_id_from_proto(message.last_log_id.as_ref());
         if let Ok(vote) = &vote {
-            let again = codec::vote_from_proto(Some(&codec::vote_to_proto(vote)));
-            assert_eq!(again.expect("an encoded vote is valid"), *vote);
+            let round_tripped = codec::vote_from_proto(Some(&codec::vote_to_proto(vote)));
+            assert_eq!(round_tripped.expect("an encoded vote is valid"), *vote);
         }
         if last.is_err() {
             Verdict::Rejected
         } else {
-            Verdict::of(&vote)
+            Verdict::from_result(&vote)
         }
     })
 }
 
-fn head(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent: internal::SnapshotHead| {
-        let Some(meta) = sent.meta else {
+fn snapshot_head(bytes: &[u8]) -> Verdict {
+    with_decoded(bytes, |message: internal::SnapshotHead| {
+        let Some(meta) = message.meta else {
             return Verdict::Rejected;
         };
         let meta = codec::meta_from_proto(meta);
         if let Ok(meta) = &meta {
             assert!(*meta.last_membership.log_id() <= meta.last_log_id);
-            let again =
+            let round_tripped =
                 codec::meta_from_proto(codec::meta_to_proto(meta, "id")).expect("encoded snapshot metadata is valid");
-            assert_eq!(again, *meta);
+            assert_eq!(round_tripped, *meta);
             let members = codec::members_of(meta.last_membership.membership());
             assert!(members.iter().all(|member| !member.name.as_str().is_empty()));
         }
-        Verdict::of(&meta)
+        Verdict::from_result(&meta)
     })
 }
 
 fn transfer(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent: internal::TransferLeaderRequest| {
-        Verdict::of(&codec::transfer_from_proto(&sent))
+    with_decoded(bytes, |message: internal::TransferLeaderRequest| {
+        Verdict::from_result(&codec::transfer_from_proto(&message))
     })
 }
 
-fn appended(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent: internal::AppendResponse| {
-        let read = codec::append_response_from_proto(&sent);
-        if let Ok(result) = &read {
-            let again = codec::append_response_from_proto(&codec::append_response_to_proto(result));
-            assert_eq!(again.expect("an encoded response is valid"), *result);
+fn append_response(bytes: &[u8]) -> Verdict {
+    with_decoded(bytes, |message: internal::AppendResponse| {
+        let decoded = codec::append_response_from_proto(&message);
+        if let Ok(result) = &decoded {
+            let round_tripped = codec::append_response_from_proto(&codec::append_response_to_proto(result));
+            assert_eq!(round_tripped.expect("an encoded response is valid"), *result);
         }
-        Verdict::of(&read)
+        Verdict::from_result(&decoded)
     })
 }
 
 fn forward(bytes: &[u8]) -> Verdict {
     use internal::forward_request::Request;
-    message(bytes, |sent: internal::ForwardRequest| match sent.request {
-        Some(Request::Command(forwarded)) => Verdict::of(&Write::decode(forwarded.command)),
+    with_decoded(bytes, |message: internal::ForwardRequest| match message.request {
+        Some(Request::Command(forwarded)) => Verdict::from_result(&Write::decode(forwarded.command)),
         Some(Request::Renewals(forwarded)) => {
-            let read = deltas::ids_from_deltas(&forwarded.lease_id_deltas);
-            if let Ok(ids) = &read {
+            let decoded = deltas::ids_from_deltas(&forwarded.lease_id_deltas);
+            if let Ok(ids) = &decoded {
                 assert!(ids.is_sorted_by(|a, b| a < b));
                 assert_eq!(deltas::ids_to_deltas(ids), forwarded.lease_id_deltas);
             }
-            Verdict::of(&read)
+            Verdict::from_result(&decoded)
         }
         Some(Request::ReadIndex(_) | Request::ConfirmLeader(_)) => Verdict::Accepted,
         None => Verdict::Rejected,
     })
 }
 
-/// A record in the log of a follower has the same bytes as at the leader.
+/// Checks that a stored log entry round-trips, since followers must store the same entry as the leader.
 fn stored_record(bytes: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(bytes);
-    let read = codec::record_from_bytes(bytes);
-    if let Ok(record) = &read {
-        let again = codec::record_from_bytes(codec::record_to_bytes(record)).expect("an encoded record is valid");
-        assert_eq!(format!("{again:?}"), format!("{record:?}"));
+    let decoded = codec::record_from_bytes(bytes);
+    if let Ok(record) = &decoded {
+        let round_tripped =
+            codec::record_from_bytes(codec::record_to_bytes(record)).expect("an encoded record is valid");
+        assert_eq!(format!("{round_tripped:?}"), format!("{record:?}"));
     }
-    Verdict::of(&read)
+    Verdict::from_result(&decoded)
 }
 
-fn found(bytes: &[u8]) -> Verdict {
-    message(bytes, |sent: internal::BootstrapRequest| {
-        let id = roster::model::ClusterId::parse(&sent.cluster_id);
-        let members = roster::wire::member::initial_members_from_proto(sent.members);
+fn bootstrap(bytes: &[u8]) -> Verdict {
+    with_decoded(bytes, |message: internal::BootstrapRequest| {
+        let id = roster::model::ClusterId::parse(&message.cluster_id);
+        let members = roster::wire::member::initial_members_from_proto(message.members);
         if id.is_some() {
-            Verdict::of(&members)
+            Verdict::from_result(&members)
         } else {
             Verdict::Rejected
         }
@@ -163,15 +172,15 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         (1, vote_message().encode_to_vec()),
         (2, head_message().encode_to_vec()),
         (3, transfer_message().encode_to_vec()),
-        (4, appended_message().encode_to_vec()),
+        (4, append_response_message().encode_to_vec()),
         (5, forward_message(command()).encode_to_vec()),
         (5, forward_message(renewals()).encode_to_vec()),
         (6, record_message(6).encode_to_vec()),
-        (7, found_message().encode_to_vec()),
+        (7, bootstrap_message().encode_to_vec()),
     ];
     messages
         .into_iter()
-        .map(|(which, message)| [vec![which], message].concat())
+        .map(|(tag, message)| [vec![tag], message].concat())
         .collect()
 }
 
@@ -267,7 +276,7 @@ fn transfer_message() -> internal::TransferLeaderRequest {
     }
 }
 
-fn appended_message() -> internal::AppendResponse {
+fn append_response_message() -> internal::AppendResponse {
     internal::AppendResponse {
         result: log_id(3, 9).map(internal::append_response::Result::Matched),
         disk_full: true,
@@ -296,7 +305,7 @@ fn forward_message(request: internal::forward_request::Request) -> internal::For
     }
 }
 
-fn found_message() -> internal::BootstrapRequest {
+fn bootstrap_message() -> internal::BootstrapRequest {
     internal::BootstrapRequest {
         cluster_id: "00c0ffee00c0ffee".into(),
         members: membership().nodes,

@@ -1,5 +1,5 @@
-//! Requests of clients. The first byte selects the method. An error must name the invalid fields and has a limited
-//! size. An accepted write must be the same command after it was read from the log.
+//! Fuzzes client request validation. The first byte selects the method. Errors must name the invalid fields and be
+//! bounded in size. Accepted writes must round-trip through the log encoding.
 
 use prost::Message;
 use roster::{
@@ -18,13 +18,13 @@ use roster::{
 
 use super::{Verdict, sample};
 
-/// The maximum size by which one violation may exceed the limit of the whole list.
+/// An upper bound on the size of one violation. The list may overshoot `VIOLATIONS_MAX_BYTES` by this much.
 const VIOLATION_MAX_BYTES: usize = 4 << 10;
 
-type Reader = fn(&[u8]) -> Option<Result<(), FieldErrors>>;
+type Decoder = fn(&[u8]) -> Option<Result<(), FieldErrors>>;
 
-/// The first byte is an index into this list. Add new readers at the end, so that the corpus remains useful.
-const READERS: &[Reader] = &[
+/// Indexed by the first input byte. Add new decoders at the end to keep the existing corpus valid.
+const DECODERS: &[Decoder] = &[
     |bytes| write(bytes, WriteRequest::Register),
     |bytes| write(bytes, WriteRequest::BatchRegister),
     |bytes| write(bytes, WriteRequest::Update),
@@ -60,10 +60,10 @@ const READERS: &[Reader] = &[
 ];
 
 pub(crate) fn run(bytes: &[u8]) -> Verdict {
-    let Some((&which, bytes)) = bytes.split_first() else {
+    let Some((&tag, bytes)) = bytes.split_first() else {
         return Verdict::Rejected;
     };
-    match READERS[usize::from(which) % READERS.len()](bytes) {
+    match DECODERS[usize::from(tag) % DECODERS.len()](bytes) {
         Some(Ok(())) => Verdict::Accepted,
         Some(Err(errors)) => {
             check_errors(&errors);
@@ -94,7 +94,7 @@ fn generated_id() -> InstanceId {
     InstanceId::parse("made-up").expect("valid name")
 }
 
-/// Checks that an accepted write can be read from the log.
+/// Checks that an accepted write respects the record size limit and round-trips through the log encoding.
 fn check_write(write: &Write) {
     let specs = match &write.request.command {
         Command::Register(register) => std::slice::from_ref(&register.instance),
@@ -120,8 +120,8 @@ fn check_watch(watch: &request::Watch) {
     assert!(watch.max_age.is_none_or(|age| age >= request::MAX_AGE_MIN));
 }
 
-fn check_watch_many(asked: request::WatchMany) {
-    if let request::WatchMany::Create { watch_id, watch } = asked {
+fn check_watch_many(message: request::WatchMany) {
+    if let request::WatchMany::Create { watch_id, watch } = message {
         match watch {
             Ok(watch) => {
                 assert!(watch_id > 0);
@@ -132,7 +132,7 @@ fn check_watch_many(asked: request::WatchMany) {
     }
 }
 
-/// Checks that an error names each invalid field with a problem, and that it fits into a response.
+/// Checks that every violation has a printable field path and description, and that the error fits in a response.
 pub(crate) fn check_errors(errors: &FieldErrors) {
     let violations = errors.violations();
     assert!((1..=VIOLATIONS_MAX).contains(&violations.len()), "{errors:?}");
@@ -152,13 +152,13 @@ pub(crate) fn check_errors(errors: &FieldErrors) {
             "{violation:?}"
         );
     }
-    let told = ApiError::from(errors.clone()).into_status();
+    let status = ApiError::from(errors.clone()).into_status();
     assert!(
-        told.details().len() <= MESSAGE_MAX_BYTES / 64,
+        status.details().len() <= MESSAGE_MAX_BYTES / 64,
         "{} bytes of details",
-        told.details().len()
+        status.details().len()
     );
-    assert!(ApiError::from_status(&told).is_some());
+    assert!(ApiError::from_status(&status).is_some());
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
@@ -166,7 +166,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     messages
         .into_iter()
         .flatten()
-        .map(|(which, message)| [vec![which], message].concat())
+        .map(|(tag, message)| [vec![tag], message].concat())
         .collect()
 }
 
@@ -181,7 +181,9 @@ fn writes() -> Vec<(u8, Vec<u8>)> {
         expected_mod_revision: Some(3),
         ..Default::default()
     };
-    let own = v1::register_request::Hold::OwnLease(v1::OwnLease { ttl: sample::span(5) });
+    let own_lease = v1::register_request::Hold::OwnLease(v1::OwnLease {
+        ttl: sample::duration(5),
+    });
     let batch = v1::BatchRegisterRequest {
         instances: instance().into_iter().collect(),
         hold: Some(v1::batch_register_request::Hold::LeaseId(7)),
@@ -208,7 +210,7 @@ fn writes() -> Vec<(u8, Vec<u8>)> {
         ..Default::default()
     };
     vec![
-        (0, register(Some(own)).encode_to_vec()),
+        (0, register(Some(own_lease)).encode_to_vec()),
         (
             0,
             register(Some(v1::register_request::Hold::LeaseId(4))).encode_to_vec(),
@@ -226,7 +228,7 @@ fn writes() -> Vec<(u8, Vec<u8>)> {
 fn reads() -> Vec<(u8, Vec<u8>)> {
     let read = Some(v1::ReadOptions {
         consistency: v1::read_options::Consistency::Stale.into(),
-        max_age: sample::span(2),
+        max_age: sample::duration(2),
         min_revision: 5,
     });
     let get = v1::GetRequest {
@@ -268,8 +270,8 @@ fn watches() -> Vec<(u8, Vec<u8>)> {
             cluster_id: "00c0ffee00c0ffee".into(),
             revision: 9,
         })),
-        progress_interval: sample::span(3),
-        max_age: sample::span(4),
+        progress_interval: sample::duration(3),
+        max_age: sample::duration(4),
     };
     let create = Request::Create(v1::CreateWatch {
         watch_id: 3,
@@ -283,7 +285,7 @@ fn watches() -> Vec<(u8, Vec<u8>)> {
 fn leases() -> Vec<(u8, Vec<u8>)> {
     let grant = v1::GrantLeaseRequest {
         lease_id: (1 << 62) + 1,
-        ttl: sample::span(86_400),
+        ttl: sample::duration(86_400),
         ..Default::default()
     };
     let revoke = v1::RevokeLeaseRequest {

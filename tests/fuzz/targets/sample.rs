@@ -1,4 +1,4 @@
-//! Values for the seeds. All fields are set, so that mutations can change them.
+//! Sample values for seed inputs. Every field is set, so that mutations can reach all of them.
 
 use std::sync::{Arc, OnceLock};
 
@@ -65,7 +65,7 @@ pub(crate) fn key_message() -> v1::InstanceKey {
     }
 }
 
-pub(crate) fn span(seconds: i64) -> Option<prost_types::Duration> {
+pub(crate) fn duration(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn selector_message() -> v1::Selector {
 }
 
 /// Limits that are low enough for the generated entries to exceed them.
-pub(crate) const TIGHT: Settings = Settings {
+pub(crate) const TIGHT_LIMITS: Settings = Settings {
     max_instances: 6,
     max_leases: 5,
     max_instances_per_lease: 2,

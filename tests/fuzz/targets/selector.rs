@@ -1,4 +1,4 @@
-//! Selectors. Accepted selectors must round-trip, and must only select records within their scope.
+//! Fuzzes selector validation. Accepted selectors must round-trip, and must only select records within their scope.
 
 use prost::Message as _;
 use roster::{
@@ -11,8 +11,8 @@ use roster::{
 
 use super::{Verdict, request::check_errors, sample};
 
-/// Reads a selector as part of a List.
-fn read_selector(selector: v1::Selector) -> Result<Selector, FieldErrors> {
+/// Validates a selector by embedding it in a List request.
+fn parse_selector(selector: v1::Selector) -> Result<Selector, FieldErrors> {
     let request = v1::ListRequest {
         selector: Some(selector),
         ..Default::default()
@@ -24,21 +24,22 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     let Ok(message) = v1::Selector::decode(bytes) else {
         return Verdict::Rejected;
     };
-    let read = read_selector(message);
-    match &read {
+    let result = parse_selector(message);
+    match &result {
         Err(errors) => check_errors(errors),
         Ok(selector) => {
-            let sent = selector_to_proto(selector);
-            assert!(sent.matches.len() <= SELECTOR_MATCHES_MAX);
+            let proto = selector_to_proto(selector);
+            assert!(proto.matches.len() <= SELECTOR_MATCHES_MAX);
             assert!(
-                sent.matches
+                proto
+                    .matches
                     .iter()
                     .all(|condition| condition.values.len() <= MATCH_VALUES_MAX)
             );
-            if let Some(v1::selector::Scope::Services(services)) = &sent.scope {
+            if let Some(v1::selector::Scope::Services(services)) = &proto.scope {
                 assert!((1..=SELECTOR_SERVICES_MAX).contains(&services.names.len()));
             }
-            assert_eq!(read_selector(sent).as_ref(), Ok(selector));
+            assert_eq!(parse_selector(proto).as_ref(), Ok(selector));
             for record in [
                 sample::record("web", "1", None),
                 sample::record("api", "a.b:c", Some(7)),
@@ -50,7 +51,7 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
             }
         }
     }
-    Verdict::of(&read)
+    Verdict::from_result(&result)
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {

@@ -1,5 +1,5 @@
-//! Snapshots. If the items of a snapshot are accepted, they are a valid state. It keeps every invariant, it must
-//! round-trip, and further entries can be applied to it.
+//! Fuzzes snapshot decoding. An accepted snapshot must yield a state that satisfies every invariant, round-trips, and
+//! can apply further entries.
 
 use roster::{
     model::{LeaseId, LeaseTime, LogIndex},
@@ -19,15 +19,15 @@ pub(crate) fn run(bytes: &[u8]) -> Verdict {
     if let Ok(state) = &state {
         assert_invariants(state);
         let written = body(state.items());
-        let again =
+        let round_tripped =
             State::from_items::<DecodeError>(ItemReader::new(written.as_slice())).expect("an encoded state is valid");
-        assert_eq!(body(again.items()), written);
+        assert_eq!(body(round_tripped.items()), written);
         apply_more_entries(state.clone());
     }
-    Verdict::of(&state)
+    Verdict::from_result(&state)
 }
 
-/// Applies an entry with every command, and another one after all leases have expired.
+/// Applies an entry that contains every command, then a tick entry far enough in the future to expire all leases.
 fn apply_more_entries(state: State) {
     let mut registry = Registry::from_state(state);
     let clock = registry.state().clock();

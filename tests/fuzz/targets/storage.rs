@@ -1,5 +1,5 @@
-//! The contents of a data directory, as a starting node reads them: the identity, the values of the database, snapshot
-//! files and the write-ahead log. Damaged data must never be accepted.
+//! Fuzzes everything a node reads from its data directory at startup: the identity file, database values, snapshot
+//! files and the write-ahead log. Corrupt data must never be accepted.
 
 use std::{fs::File, io::Read as _, os::unix::fs::FileExt as _, sync::Arc};
 
@@ -29,17 +29,17 @@ mod wal;
 use identity::Identity;
 use snapshot_file::{FOOTER_BYTES, Footer, SnapshotFile};
 
-/// The first byte of an identity to which the target adds a valid checksum, because the checksum rejects most
-/// mutations.
-const WITHOUT_CHECKSUM: u8 = 0;
+/// If an identity input starts with this byte, the target appends a valid checksum. Most mutations would otherwise fail
+/// the checksum and never reach the parser.
+const ADD_CHECKSUM: u8 = 0;
 
 pub(crate) fn run_identity(bytes: &[u8]) -> Verdict {
     let text = match bytes.split_first() {
-        Some((&WITHOUT_CHECKSUM, body)) => durable::with_checksum(String::from_utf8_lossy(body).into_owned()),
+        Some((&ADD_CHECKSUM, body)) => durable::with_checksum(String::from_utf8_lossy(body).into_owned()),
         _ => String::from_utf8_lossy(bytes).into_owned(),
     };
-    let read = Identity::from_text("identity".as_ref(), &text);
-    if let Ok(identity) = &read {
+    let result = Identity::from_text("identity".as_ref(), &text);
+    if let Ok(identity) = &result {
         assert_eq!(
             Identity::from_text("identity".as_ref(), &identity.to_text())
                 .ok()
@@ -47,7 +47,7 @@ pub(crate) fn run_identity(bytes: &[u8]) -> Verdict {
             Some(identity)
         );
     }
-    Verdict::of(&read)
+    Verdict::from_result(&result)
 }
 
 pub(crate) fn identity_seeds() -> Vec<Vec<u8>> {
@@ -58,25 +58,21 @@ pub(crate) fn identity_seeds() -> Vec<Vec<u8>> {
     };
     let text = identity.to_text();
     let body = durable::without_checksum(&text).expect("the text has a valid checksum");
-    vec![
-        text.clone().into_bytes(),
-        [&[WITHOUT_CHECKSUM], body.as_bytes()].concat(),
-    ]
+    vec![text.clone().into_bytes(), [&[ADD_CHECKSUM], body.as_bytes()].concat()]
 }
 
-/// The input is a key of eight bytes, followed by a value. The value must only be accepted if it was written for this
-/// key.
+/// The input is an eight-byte key followed by a value. Decoding must fail unless the value was encoded for that key.
 pub(crate) fn run_stored_value(bytes: &[u8]) -> Verdict {
     let Some((key, value)) = bytes.split_first_chunk::<8>() else {
         return Verdict::Rejected;
     };
-    let read = record::decode(key, value);
-    if let Ok(bytes) = read {
-        let mut written = Vec::new();
-        record::encode(&mut written, key, bytes);
-        assert_eq!(written, value);
+    let result = record::decode(key, value);
+    if let Ok(bytes) = result {
+        let mut encoded = Vec::new();
+        record::encode(&mut encoded, key, bytes);
+        assert_eq!(encoded, value);
     }
-    Verdict::of(&read)
+    Verdict::from_result(&result)
 }
 
 pub(crate) fn stored_value_seeds() -> Vec<Vec<u8>> {
@@ -91,11 +87,12 @@ pub(crate) fn stored_value_seeds() -> Vec<Vec<u8>> {
 }
 
 thread_local! {
-    /// The file that all runs of a thread use, because creating one takes longer than reading it.
+    /// A scratch file reused across runs, because creating a file would dominate the run time.
     static FILE: File = tempfile::tempfile().expect("temporary files can be created");
 }
 
-/// The input is a whole file. If the first byte is 0, it is a body to which the target adds a valid footer.
+/// If the first byte is 0, the rest of the input is a snapshot body and the target appends a valid footer. Otherwise
+/// the rest is a complete snapshot file.
 pub(crate) fn run_snapshot_file(bytes: &[u8]) -> Verdict {
     let Some((&kind, bytes)) = bytes.split_first() else {
         return Verdict::Rejected;
@@ -122,11 +119,11 @@ pub(crate) fn run_snapshot_file(bytes: &[u8]) -> Verdict {
         footer,
         file: Arc::new(file),
     };
-    let mut read = Vec::new();
-    match snapshot.read().read_to_end(&mut read) {
+    let mut contents = Vec::new();
+    match snapshot.read().read_to_end(&mut contents) {
         Ok(_) => {
             assert!(
-                footer.matches(crc32c::crc32c(body)) && read == body,
+                footer.matches(crc32c::crc32c(body)) && contents == body,
                 "damaged data was accepted"
             );
             Verdict::Accepted
@@ -149,8 +146,8 @@ pub(crate) fn snapshot_file_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// The input is a log. If the first byte is 0, the target generates a valid log from the input and damages it, so that
-/// the correct result is known.
+/// If the first byte is 0, the target generates a valid WAL from the input and then corrupts it, so the expected result
+/// is known. Otherwise the rest of the input is parsed as a WAL.
 pub(crate) fn run_write_ahead_log(bytes: &[u8]) -> Verdict {
     let mut input = Input::new(bytes);
     if input.byte() != 0 {
@@ -168,62 +165,64 @@ pub(crate) fn run_write_ahead_log(bytes: &[u8]) -> Verdict {
         };
     }
     let mut log = Vec::new();
-    let mut last = 0;
+    let mut last_record_offset = 0;
     while !input.is_empty() && log.len() < 100_000 {
         let step = usize::from(input.byte());
-        last = log.len();
-        put(&mut log, input.byte(), step * step);
+        last_record_offset = log.len();
+        append_wal_record(&mut log, input.byte(), step * step);
     }
     assert_eq!(
         wal::read(log.as_slice()).expect("reads from memory succeed"),
         wal::Verdict::Intact
     );
-    // The input also determines the position of the damage.
-    let at = bytes
-        .iter()
-        .fold(0_usize, |at, &byte| at.wrapping_mul(31).wrapping_add(byte.into()))
-        % log.len().max(1);
-    let cut = wal::read(&log[..at]).expect("reads from memory succeed");
-    assert!(!matches!(cut, wal::Verdict::Damaged { .. }), "cut at {at}: {cut:?}");
-    if at < last {
-        log[at] ^= 1 << (at % 8);
+    // Derive the corruption offset from a hash of the input.
+    let offset = bytes.iter().fold(0_usize, |offset, &byte| {
+        offset.wrapping_mul(31).wrapping_add(byte.into())
+    }) % log.len().max(1);
+    let truncated = wal::read(&log[..offset]).expect("reads from memory succeed");
+    assert!(
+        !matches!(truncated, wal::Verdict::Damaged { .. }),
+        "cut at {offset}: {truncated:?}"
+    );
+    if offset < last_record_offset {
+        log[offset] ^= 1 << (offset % 8);
         let flipped = wal::read(log.as_slice()).expect("reads from memory succeed");
         assert!(
             matches!(flipped, wal::Verdict::Damaged { .. }),
-            "flipped at {at}: {flipped:?}"
+            "flipped at {offset}: {flipped:?}"
         );
     }
     Verdict::Accepted
 }
 
-/// Appends one logical record like RocksDB. The record is split at the ends of blocks. If a header doesn't fit into the
-/// rest of a block, the rest is filled with zeros.
-fn put(log: &mut Vec<u8>, fill: u8, bytes: usize) {
+/// Appends one logical record in RocksDB's WAL format. Records are fragmented at block boundaries, and a block is
+/// zero-padded if its remaining space is too small for a header.
+fn append_wal_record(log: &mut Vec<u8>, fill: u8, bytes: usize) {
     const BLOCK_BYTES: usize = 32 << 10;
     const HEADER_BYTES: usize = 7;
-    let mut left = bytes;
+    let mut remaining = bytes;
     let mut first = true;
     loop {
-        let room = BLOCK_BYTES - log.len() % BLOCK_BYTES;
-        if room < HEADER_BYTES {
-            log.resize(log.len() + room, 0);
+        let block_space = BLOCK_BYTES - log.len() % BLOCK_BYTES;
+        if block_space < HEADER_BYTES {
+            log.resize(log.len() + block_space, 0);
             continue;
         }
-        let part = left.min(room - HEADER_BYTES);
-        let last = part == left;
+        let fragment_len = remaining.min(block_space - HEADER_BYTES);
+        let last = fragment_len == remaining;
         let kind = match (first, last) {
             (true, true) => 1,
             (true, false) => 2,
             (false, false) => 3,
             (false, true) => 4,
         };
-        let payload = vec![fill; part];
+        let payload = vec![fill; fragment_len];
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), &payload);
         log.extend(checksum.rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes());
-        log.extend(u16::try_from(part).expect("shorter than a block").to_le_bytes());
+        log.extend(u16::try_from(fragment_len).expect("shorter than a block").to_le_bytes());
         log.push(kind);
         log.extend(payload);
-        (left, first) = (left - part, false);
+        (remaining, first) = (remaining - fragment_len, false);
         if last {
             return;
         }
@@ -232,10 +231,10 @@ fn put(log: &mut Vec<u8>, fill: u8, bytes: usize) {
 
 pub(crate) fn write_ahead_log_seeds() -> Vec<Vec<u8>> {
     let (mut small, mut large) = (Vec::new(), Vec::new());
-    put(&mut small, 9, 100);
-    put(&mut small, 0, 5);
-    put(&mut large, 9, 40_000);
-    put(&mut large, 0, 5);
+    append_wal_record(&mut small, 9, 100);
+    append_wal_record(&mut small, 0, 5);
+    append_wal_record(&mut large, 9, 40_000);
+    append_wal_record(&mut large, 0, 5);
     vec![
         [&[1], small.as_slice()].concat(),
         [&[1], large.as_slice()].concat(),
