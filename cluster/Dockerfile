@@ -1,4 +1,4 @@
-# Builds the image from source or around an existing binary:
+# Builds the image from source or from a prebuilt binary:
 #
 #   docker build -f cluster/Dockerfile .                    from source (stage `final`)
 #   docker build -f cluster/Dockerfile --target runtime .   with the binary dist/roster
@@ -12,13 +12,13 @@ ARG BUILDER=rust:1-bookworm
 FROM ${BASE} AS runtime
 RUN useradd --system --uid 7400 --home-dir /var/lib/roster --shell /usr/sbin/nologin roster \
     && install -d -o roster -g roster -m 0700 /var/lib/roster
-# The wildcard makes dist/roster optional, because the stage `final` adds the binary that it has built.
+# The wildcard makes dist/roster optional, because the `final` stage supplies its own binary.
 COPY LICENSE dist/roster* /opt/roster/
 ENV PATH=/opt/roster:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 USER roster
 VOLUME /var/lib/roster
 EXPOSE 7400 7500
-# On SIGTERM, a node transfers its leadership, ends its watches and exits with 0 within 10 s.
+# On SIGTERM, a node transfers leadership, closes its watches and exits with status 0 within 10 s.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/opt/roster/roster"]
 CMD ["--help"]

@@ -4,7 +4,7 @@
 #
 # Clients on this machine connect to 127.0.0.1:7400, 7401 and 7402 (change them with ROSTER_N1_PORT … ROSTER_N3_PORT).
 # Containers on the same network connect to n1:7400, n2:7400 and n3:7400. Nothing is encrypted or authenticated yet,
-# hence --insecure. Publish the ports beyond this machine only on a network that you trust.
+# hence --insecure. Publish the ports beyond this machine only on a trusted network.
 
 x-node: &node
   image: ${ROSTER_IMAGE:-roster:local}

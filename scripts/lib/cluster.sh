@@ -1,18 +1,19 @@
 # Runs a cluster on this machine, for the demo, scripts/up, scripts/bench-compare and the README's tests.
 #
-# cluster_plan DIR [BASE]  assigns ports (from BASE on, or free ones) and directories to the nodes. Sets CLUSTER_DIR,
+# cluster_plan DIR [BASE]  assigns ports (starting at BASE, or any free ones) and directories to the nodes. Sets
+# CLUSTER_DIR,
 #                          CLUSTER_ENDPOINTS, CLUSTER_CLIENT_ADDRESS[N] and CLUSTER_PEER_ADDRESS[N]
 # cluster_start N          starts node N; its process id is in CLUSTER_PID[N] and in DIR/nN.pid
-# cluster_wait NODES...    waits until each of these nodes answers linearizable reads
+# cluster_wait NODES...    waits until each of these nodes serves linearizable reads
 # cluster_kill N           kills node N with kill -9
-# cluster_surprises [TEXT…] prints the panics and log lines above INFO, except lines that contain one of the texts
-# cluster_stop             sends SIGTERM to all nodes, and returns when they have exited
+# cluster_surprises [TEXT…] prints logged panics, warnings and errors, except lines that contain any TEXT
+# cluster_stop             sends SIGTERM to all nodes and waits for them to exit
 #
 # Source env.sh and say.sh before this file.
 
-CLUSTER_START_WITHIN_S=30
+CLUSTER_START_TIMEOUT_S=30
 # A node exits within 10 s after SIGTERM.
-CLUSTER_STOP_WITHIN_S=15
+CLUSTER_STOP_TIMEOUT_S=15
 CLUSTER_PID=()
 # Callers may change these three settings. With setsid, Ctrl-C only reaches the script, which then stops the nodes.
 CLUSTER_NODES=3
@@ -59,7 +60,7 @@ cluster_start() {
 }
 
 cluster_wait() {
-  local node deadline=$((SECONDS + CLUSTER_START_WITHIN_S))
+  local node deadline=$((SECONDS + CLUSTER_START_TIMEOUT_S))
   for node in "$@"; do
     until "$ROSTER_BIN" health --ready --endpoints "${CLUSTER_CLIENT_ADDRESS[node]}" --timeout 2s >/dev/null 2>&1; do
       if ! kill -0 "${CLUSTER_PID[node]}" 2>/dev/null; then
@@ -68,7 +69,7 @@ cluster_wait() {
         return 1
       fi
       if [ $SECONDS -ge $deadline ]; then
-        complain "node n$node wasn't ready within $CLUSTER_START_WITHIN_S s; last lines of its log:"
+        complain "node n$node wasn't ready within $CLUSTER_START_TIMEOUT_S s; last lines of its log:"
         tail -n 5 "$CLUSTER_DIR/n$node.log" >&2
         return 1
       fi
@@ -99,12 +100,12 @@ cluster_stop() {
   for node in "${!CLUSTER_PID[@]}"; do
     kill -TERM "${CLUSTER_PID[node]}" 2>/dev/null || true
   done
-  deadline=$((SECONDS + CLUSTER_STOP_WITHIN_S))
+  deadline=$((SECONDS + CLUSTER_STOP_TIMEOUT_S))
   for node in "${!CLUSTER_PID[@]}"; do
     pid=${CLUSTER_PID[node]}
     while kill -0 "$pid" 2>/dev/null; do
       if [ $SECONDS -ge $deadline ]; then
-        complain "node n$node didn't exit within $CLUSTER_STOP_WITHIN_S s after SIGTERM, and was killed"
+        complain "node n$node didn't exit within $CLUSTER_STOP_TIMEOUT_S s after SIGTERM, and was killed"
         kill -9 "$pid" 2>/dev/null || true
         break
       fi

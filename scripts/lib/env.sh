@@ -6,7 +6,7 @@
 ROSTER_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 ROSTER_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/roster
 
-# Outside the checkout, so that a new clone needn't build all dependencies again.
+# Build outside the checkout, so that a fresh clone doesn't have to rebuild all dependencies.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${ROSTER_TARGET_DIR:-$ROSTER_CACHE/target}}
 
 # scripts/rocksdb compiles RocksDB once for all profiles, and again if that script or the compiler changes. The compiler
@@ -15,7 +15,7 @@ ROCKSDB_SYS_VERSION=$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = "\(.*\)
 ROCKSDB_BUILD=$({ cat "$ROSTER_ROOT/scripts/rocksdb"; "${CXX:-g++}" --version 2>/dev/null || true; } | cksum | cut -d' ' -f1)
 export ROCKSDB_SYS_VERSION ROCKSDB_LIB_DIR=$ROSTER_CACHE/rocksdb-$ROCKSDB_SYS_VERSION-$ROCKSDB_BUILD ROCKSDB_STATIC=1
 
-# rustup installs cargo here, but it isn't in the PATH of shells that were started before.
+# rustup installs cargo here, but shells opened before the installation don't have it in their PATH.
 case ":$PATH:" in
   *":$HOME/.cargo/bin:"*) ;;
   *) PATH=$PATH:$HOME/.cargo/bin ;;

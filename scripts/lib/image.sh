@@ -1,11 +1,11 @@
-# Builds the image of the compose cluster with the binary of this checkout.
+# Builds the Compose cluster's image from this checkout's binary.
 #
-# make_image NAME WORK   builds the image; WORK is a directory for temporary files. Where that is impossible, it prints
+# make_image NAME WORK   builds the image; WORK is a directory for temporary files. If this machine can't, prints
 #                        the reason and exits with STAGE_SKIPPED
 #
-# The image is the stage `runtime` of the Dockerfile. Its base, debian:12-slim, is pulled from a registry. Without a
-# registry, debootstrap creates it from the same Debian release. The binary uses this machine's libc, so that must not
-# be newer than the one of Debian 12. If it is, the stage `final` is built from source instead.
+# Builds the Dockerfile's `runtime` stage. The base image, debian:12-slim, is pulled from a registry, or created with
+# debootstrap if no registry is reachable. The binary is linked against the host's glibc. If it needs a newer glibc than
+# Debian 12 has, the `final` stage is built from source instead.
 #
 # Source env.sh and say.sh before this file, and run it in the checkout.
 

@@ -1,6 +1,6 @@
 """Reads the output of `roster cluster status -o json`, and prints the name of the leader, or nothing if there is none.
 
-An isolated leader may still believe that it leads. If two nodes do, the one with the later term is the leader.
+An isolated node may still believe it is the leader. If two nodes claim leadership, the higher term wins.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Runs the examples of README.md: readme.py CHECKOUT FOLDER ENDPOINTS
+"""Runs the examples of README.md: readme.py CHECKOUT DIR ENDPOINTS
 
 An example is a fenced block after a comment `<!-- example: NAME -->`:
 
@@ -7,8 +7,8 @@ An example is a fenced block after a comment `<!-- example: NAME -->`:
   client    a Python program that uses the stubs
   client-output   the expected output of the program
 
-The README uses the ports of scripts/up. They are replaced by those of the test cluster, which must not conflict with
-other programs on this machine. Nothing else is changed.
+The README uses the ports of scripts/up. To avoid conflicts with other programs, these are replaced with the test
+cluster's ports. The examples otherwise run verbatim.
 """
 
 import difflib
@@ -17,8 +17,8 @@ import re
 import subprocess
 import sys
 
-EXAMPLE_WITHIN_S = 60
-PRINTED_PORTS = ("127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402")
+EXAMPLE_TIMEOUT_S = 60
+README_ENDPOINTS = ("127.0.0.1:7400", "127.0.0.1:7401", "127.0.0.1:7402")
 
 
 def examples(text):
@@ -30,43 +30,43 @@ def examples(text):
     return found
 
 
-def run(name, command, folder):
+def run(name, command, work_dir):
     """Runs one example and returns its output. Exits if the example fails."""
     try:
-        done = subprocess.run(
-            command, cwd=folder, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=EXAMPLE_WITHIN_S
+        result = subprocess.run(
+            command, cwd=work_dir, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=EXAMPLE_TIMEOUT_S
         )
     except subprocess.TimeoutExpired as expired:
-        sys.exit(f"FAIL readme_{name}: not finished within {EXAMPLE_WITHIN_S} s\n{expired.stdout}\n{expired.stderr}")
-    if done.returncode != 0:
-        sys.exit(f"FAIL readme_{name}: exit code {done.returncode}\n{done.stdout}\n{done.stderr}")
-    return done.stdout
+        sys.exit(f"FAIL readme_{name}: timed out after {EXAMPLE_TIMEOUT_S} s\n{expired.stdout}\n{expired.stderr}")
+    if result.returncode != 0:
+        sys.exit(f"FAIL readme_{name}: exit code {result.returncode}\n{result.stdout}\n{result.stderr}")
+    return result.stdout
 
 
 def main():
-    checkout, folder, endpoints = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3].split(",")
+    checkout, work_dir, endpoints = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]), sys.argv[3].split(",")
     text = (checkout / "README.md").read_text()
-    for printed, real in zip(PRINTED_PORTS, endpoints):
-        text = text.replace(printed, real)
+    for documented, actual in zip(README_ENDPOINTS, endpoints):
+        text = text.replace(documented, actual)
     blocks = examples(text)
-    for wanted in ("tour", "stubs", "client", "client-output"):
-        if wanted not in blocks:
-            sys.exit(f"FAIL readme: the README has no example `{wanted}`")
+    for required in ("tour", "stubs", "client", "client-output"):
+        if required not in blocks:
+            sys.exit(f"FAIL readme: the README has no example `{required}`")
 
     # The commands are written for the checkout, but must not create files there.
-    (folder / "proto").symlink_to(checkout / "proto")
+    (work_dir / "proto").symlink_to(checkout / "proto")
 
-    run("tour", ["bash", "-euo", "pipefail", "-c", blocks["tour"]], folder)
+    run("tour", ["bash", "-euo", "pipefail", "-c", blocks["tour"]], work_dir)
     print("PASS readme_tour every command succeeds")
 
-    run("stubs", ["bash", "-euo", "pipefail", "-c", blocks["stubs"]], folder)
+    run("stubs", ["bash", "-euo", "pipefail", "-c", blocks["stubs"]], work_dir)
     print("PASS readme_stubs all commands succeed")
 
-    (folder / "client.py").write_text(blocks["client"])
-    printed = run("client", [sys.executable, "client.py"], folder)
-    if printed != blocks["client-output"]:
+    (work_dir / "client.py").write_text(blocks["client"])
+    output = run("client", [sys.executable, "client.py"], work_dir)
+    if output != blocks["client-output"]:
         difference = difflib.unified_diff(
-            blocks["client-output"].splitlines(), printed.splitlines(), "README.md", "printed", lineterm=""
+            blocks["client-output"].splitlines(), output.splitlines(), "README.md", "output", lineterm=""
         )
         sys.exit("FAIL readme_client: unexpected output\n" + "\n".join(difference))
     print("PASS readme_client prints what the README shows")

@@ -1,4 +1,4 @@
-# Functions that print messages, and that run stages and measure how long they take.
+# Functions for printing messages and running timed stages.
 
 # Colours are for terminals only.
 if [ -t 1 ]; then
@@ -7,8 +7,8 @@ else
   SAY_BOLD='' SAY_DIM='' SAY_RED='' SAY_END=''
 fi
 
-# The interval at which a long stage prints that it is still running.
-SAY_STILL_AT_IT_EVERY_S=60
+# The interval between progress messages during a long stage.
+SAY_PROGRESS_INTERVAL_S=60
 
 say() { printf '%s\n' "$*"; }
 say_note() { printf '%s%s%s\n' "$SAY_DIM" "$*" "$SAY_END"; }
@@ -23,7 +23,7 @@ die() {
 SAY_SCRIPT=$(realpath -m -- "$0")
 usage() { sed -n '1d; /^#/!q; s/^# \{0,1\}//p' "$SAY_SCRIPT"; }
 
-# The exit code of a stage that can't run on this machine. It must have printed the reason.
+# The exit code of a stage that can't run on this machine. The stage must print the reason first.
 STAGE_SKIPPED=77
 
 # span SECONDS: prints a duration, such as "2 min 5 s"
@@ -38,31 +38,31 @@ span() {
 # stage NAME EXPECTED COMMAND...: runs a stage, and prints its expected and its actual duration. Returns the exit code
 # of the command.
 stage() {
-  local name=$1 expected=$2 began=$SECONDS watcher result=0
+  local name=$1 expected=$2 start_s=$SECONDS progress_pid result=0
   shift 2
   printf '\n%s==> %s%s (expected: %s)\n' "$SAY_BOLD" "$name" "$SAY_END" "$expected"
   (
-    # The sleep must not outlive this subshell, or keep the output open for a process that reads it through a pipe.
-    trap 'kill "$sleeper" 2>/dev/null; exit 0' TERM
+    # The sleep must not outlive this subshell, or hold a pipe on stdout open.
+    trap 'kill "$sleep_pid" 2>/dev/null; exit 0' TERM
     while :; do
-      sleep "$SAY_STILL_AT_IT_EVERY_S" >/dev/null 2>&1 &
-      sleeper=$!
-      wait "$sleeper"
-      # Ctrl-C doesn't reach background processes, so this one checks whether the script still runs.
+      sleep "$SAY_PROGRESS_INTERVAL_S" >/dev/null 2>&1 &
+      sleep_pid=$!
+      wait "$sleep_pid"
+      # Ctrl-C doesn't reach background processes, so check whether the parent script is still running.
       kill -0 $$ 2>/dev/null || exit 0
-      say_note "... $name: $(span $((SECONDS - began))) so far (expected: $expected)"
+      say_note "... $name: $(span $((SECONDS - start_s))) so far (expected: $expected)"
     done
   ) 2>/dev/null &
-  watcher=$!
+  progress_pid=$!
   "$@" || result=$?
-  kill "$watcher" 2>/dev/null || true
-  wait "$watcher" 2>/dev/null || true
+  kill "$progress_pid" 2>/dev/null || true
+  wait "$progress_pid" 2>/dev/null || true
   if [ "$result" -eq 0 ]; then
-    printf '%s<== %s: done in %s%s\n' "$SAY_BOLD" "$name" "$(span $((SECONDS - began)))" "$SAY_END"
+    printf '%s<== %s: done in %s%s\n' "$SAY_BOLD" "$name" "$(span $((SECONDS - start_s)))" "$SAY_END"
   elif [ "$result" -eq "$STAGE_SKIPPED" ]; then
     complain "<== $name: SKIPPED"
   else
-    complain "<== $name: FAILED (exit code $result) after $(span $((SECONDS - began)))"
+    complain "<== $name: FAILED (exit code $result) after $(span $((SECONDS - start_s)))"
   fi
   return "$result"
 }
