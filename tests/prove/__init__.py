@@ -1,9 +1,13 @@
 """Tests Roster's promises against real processes.
 
-`runner` runs the checks that the modules in `CHECK_MODULES` register. They share `cluster` (server processes), `links`
-(a proxy for every peer connection), `client` (the API of a node, and its errors), `view` (checks what a watcher
-receives), `load` (clients that write or renew, and remember what was acknowledged) and `logs` (finds unexpected log
-lines).
+`runner` runs the checks registered by the modules in `CHECK_MODULES`. The checks share these modules:
+
+- `cluster`: server processes
+- `links`: a proxy for every peer connection
+- `client`: API stubs and error parsing
+- `view`: validation of watch streams
+- `load`: background clients that write or renew, and track what was acknowledged
+- `logs`: detection of unexpected log lines
 """
 
 import importlib
@@ -26,6 +30,6 @@ CHECK_MODULES = (
 
 
 def load_all() -> None:
-    """Imports all modules with checks, in the order in which the checks run."""
+    """Imports every check module. Checks run in import order."""
     for module in CHECK_MODULES:
         importlib.import_module(f"{__name__}.{module}")

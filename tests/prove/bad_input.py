@@ -10,29 +10,29 @@ import grpc
 
 from .checks import Failed, check, equal, poll, require
 from .client import (
-    Watching,
+    WatchStream,
     batch,
-    everything,
+    duration,
+    expect_error,
     grant,
     key,
-    listed,
-    of,
+    list_all,
     record,
     refusal_of,
-    refused,
     register,
-    span,
+    select,
+    select_all,
     stale,
 )
-from .error_rows import watch_refusal
+from .error_rows import watch_error
 from .stubs import pb
 
 
 def expect_invalid_field(node, call, path: str):
-    """Makes a call that must fail because of this field, and must change nothing."""
-    before = listed(node, of("bad"))
-    refusal = refused(call, "INVALID_ARGUMENT", "INVALID_FIELD", path=path)
-    equal(listed(node, of("bad")), before, f"the list after a request with an invalid {path}")
+    """Asserts that the call fails with INVALID_FIELD for `path` and changes nothing."""
+    before = list_all(node, select("bad"))
+    refusal = expect_error(call, "INVALID_ARGUMENT", "INVALID_FIELD", path=path)
+    equal(list_all(node, select("bad")), before, f"the list after a request with an invalid {path}")
     return refusal
 
 
@@ -45,20 +45,20 @@ def bad_record(**fields):
 def bad_unknown_service(world):
     """Lists and watches of unknown services are empty, without an error."""
     for node in world.healthy().nodes:
-        equal(listed(node, of("nobody-has-this"))[1], {}, "list of an unknown service")
-        equal(listed(node, of("nobody", namespace="nowhere"))[1], {}, "list of an unknown namespace")
-    with Watching(world.healthy().nodes[0], of("nobody-has-this"), snapshot=True) as watching:
-        first = watching.next()
+        equal(list_all(node, select("nobody-has-this"))[1], {}, "list of an unknown service")
+        equal(list_all(node, select("nobody", namespace="nowhere"))[1], {}, "list of an unknown namespace")
+    with WatchStream(world.healthy().nodes[0], select("nobody-has-this"), snapshot=True) as stream:
+        first = stream.next()
         require(not first.changes and not first.more, "the snapshot of an unknown service isn't empty")
     node = world.healthy().nodes[1]
-    gone = node.registry.Deregister(pb.DeregisterRequest(key=key("nobody-has-this", "x")))
-    require(not gone.existed, "Deregister reported that an unknown instance existed")
+    response = node.registry.Deregister(pb.DeregisterRequest(key=key("nobody-has-this", "x")))
+    require(not response.existed, "Deregister reported that an unknown instance existed")
     return "empty lists, an empty watch"
 
 
 @check("bad-names")
 def bad_names(world):
-    """Empty, too long and malformed names are rejected with their paths."""
+    """Empty, overlong and malformed names are rejected, and the error names the field."""
     node = world.healthy().nodes[1]
     cases = [
         ("instance.key.service", record("", "x")),
@@ -75,16 +75,16 @@ def bad_names(world):
         expect_invalid_field(node, lambda i=instance: register(node, i), path)
     expect_invalid_field(node, lambda: node.registry.Get(pb.GetRequest(key=key("", "x"))), "key.service")
     expect_invalid_field(node, lambda: node.registry.Deregister(pb.DeregisterRequest(key=key("bad", ""))), "key.id")
-    refusal = refused(lambda: register(node, pb.Instance()), "INVALID_ARGUMENT", "INVALID_FIELD")
+    refusal = expect_error(lambda: register(node, pb.Instance()), "INVALID_ARGUMENT", "INVALID_FIELD")
     longest = register(node, record("s" * 253, "i" * 253, "n" * 253), permanent=True)
     equal(len(longest.instance.key.service), 253, "longest service name")
     node.registry.Deregister(pb.DeregisterRequest(key=longest.instance.key))
-    return f"{len(cases) + 2} rejected with their paths, an empty instance with {refusal.fields}, 253 bytes accepted"
+    return f"{len(cases) + 2} rejected with field paths, an empty instance with {refusal.fields}, 253 bytes accepted"
 
 
 @check("bad-addresses-and-ports")
 def bad_addresses_and_ports(world):
-    """Invalid addresses, ports and weights are rejected with their paths."""
+    """Invalid addresses, ports and weights are rejected, and the error names the field."""
     node = world.healthy().nodes[2]
     port = pb.Port
     cases = [
@@ -103,7 +103,7 @@ def bad_addresses_and_ports(world):
         expect_invalid_field(node, lambda i=instance: register(node, i), path)
     for address in ("10.0.0.1", "2001:db8::1", "host.example.org", "localhost"):
         register(node, record("good-address", "x", address=address), permanent=True)
-    return f"{len(cases)} rejected with their paths, IPv4, IPv6 and host names accepted"
+    return f"{len(cases)} rejected with field paths, IPv4, IPv6 and host names accepted"
 
 
 @check("bad-ttl")
@@ -128,7 +128,7 @@ def bad_ttl(world):
 
 @check("bad-sizes")
 def bad_sizes(world):
-    """Too many or too long tags, too large metadata, records above 64 KiB and messages above 2 MiB are rejected."""
+    """Oversized tags and metadata, records above 64 KiB and messages above 2 MiB are rejected."""
     node = world.healthy().nodes[1]
     entries = {f"k{i:02}": "v" for i in range(65)}
     cases = [
@@ -143,46 +143,46 @@ def bad_sizes(world):
     exact = sized_record(64 << 10)
     register(node, exact, permanent=True)
     node.registry.Deregister(pb.DeregisterRequest(key=exact.key))
-    one_more = sized_record((64 << 10) + 1)
-    expect_invalid_field(node, lambda: register(node, one_more), "instance")
+    oversized = sized_record((64 << 10) + 1)
+    expect_invalid_field(node, lambda: register(node, oversized), "instance")
     big = pb.RegisterRequest(instance=bad_record(metadata={"k": "v" * (3 << 20)}))
     try:
         node.registry.Register(big)
     except grpc.RpcError as error:
         refusal = refusal_of(error)
-        wanted = ("RESOURCE_EXHAUSTED", "INVALID_ARGUMENT", "OUT_OF_RANGE")
-        require(refusal.code in wanted, f"a message of 3 MiB is rejected with {refusal}")
+        expected = ("RESOURCE_EXHAUSTED", "INVALID_ARGUMENT", "OUT_OF_RANGE")
+        require(refusal.code in expected, f"a message of 3 MiB is rejected with {refusal}")
     else:
         raise Failed("a message of 3 MiB was accepted")
-    listed(node, of("bad"))
-    return f"{len(cases) + 1} rejected with their paths, 64 KiB accepted, 3 MiB rejected with {refusal.code}"
+    list_all(node, select("bad"))
+    return f"{len(cases) + 1} rejected with field paths, 64 KiB accepted, 3 MiB rejected with {refusal.code}"
 
 
 def sized_record(size: int):
-    """Returns an instance with exactly this encoded size. It sets all fields with defaults, because the server counts
-    them."""
-    made = record("sized", "x", namespace="default", weight=100, status=pb.Instance.UP)
+    """Returns an instance that encodes to exactly `size` bytes. Defaults are set explicitly, because the server
+    includes them in the size."""
+    instance = record("sized", "x", namespace="default", weight=100, status=pb.Instance.UP)
     for number in range(16):
-        made.metadata[f"k{number:02}"] = "v" * 4000
-    made.metadata["last"] = ""
-    missing = size - made.ByteSize()
+        instance.metadata[f"k{number:02}"] = "v" * 4000
+    instance.metadata["last"] = ""
+    missing = size - instance.ByteSize()
     for length in range(max(0, missing - 8), missing + 1):
-        made.metadata["last"] = "v" * length
-        if made.ByteSize() == size:
-            return made
-    raise Failed(f"no record of {size} bytes: {made.ByteSize()}")
+        instance.metadata["last"] = "v" * length
+        if instance.ByteSize() == size:
+            return instance
+    raise Failed(f"cannot build a record of {size} bytes: got {instance.ByteSize()}")
 
 
 @check("bad-batches")
 def bad_batches(world):
-    """Batches with too many instances, with duplicate keys or without a hold are rejected."""
+    """Batches with too many instances, with duplicate keys or with neither `lease_id` nor `permanent` are rejected."""
     node = world.healthy().nodes[2]
-    many = [record("bad", f"{i}") for i in range(1001)]
-    expect_invalid_field(node, lambda: batch(node, many), "instances")
+    too_many = [record("bad", f"{i}") for i in range(1001)]
+    expect_invalid_field(node, lambda: batch(node, too_many), "instances")
     expect_invalid_field(node, lambda: batch(node, [record("bad", "a"), record("bad", "a")]), "instances[1].key")
-    unheld = pb.BatchRegisterRequest(instances=[record("bad", "a")])
+    without_lease = pb.BatchRegisterRequest(instances=[record("bad", "a")])
     invalid = ("INVALID_ARGUMENT", "INVALID_FIELD")
-    refused(lambda: node.registry.BatchRegister(unheld), *invalid, outcome="not_applied")
+    expect_error(lambda: node.registry.BatchRegister(without_lease), *invalid, outcome="not_applied")
     ids = list(range(1, 10_002))
     expect_invalid_field(node, lambda: node.leases.Renew(pb.RenewRequest(lease_ids=ids)), "lease_ids")
     return "1,001 instances, duplicate keys, no hold and 10,001 renewals rejected"
@@ -192,62 +192,64 @@ def bad_batches(world):
 def bad_unknown_lease(world):
     """An unknown lease is an error for writes that need it. Revoke and Renew report it in their responses."""
     node = world.healthy().nodes[0]
-    never = 424_242_424_242
+    unknown_id = 424_242_424_242
     not_found = ("NOT_FOUND", "LEASE_NOT_FOUND")
-    refused(lambda: register(node, bad_record(), lease=never), *not_found, outcome="not_applied")
-    refused(lambda: batch(node, [bad_record()], lease=never), *not_found, outcome="not_applied")
-    refused(lambda: node.leases.GetLease(pb.GetLeaseRequest(lease_id=never)), *not_found)
-    revoked = node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=never))
+    expect_error(lambda: register(node, bad_record(), lease=unknown_id), *not_found, outcome="not_applied")
+    expect_error(lambda: batch(node, [bad_record()], lease=unknown_id), *not_found, outcome="not_applied")
+    expect_error(lambda: node.leases.GetLease(pb.GetLeaseRequest(lease_id=unknown_id)), *not_found)
+    revoked = node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=unknown_id))
     require(not revoked.existed, "Revoke reported that an unknown lease existed")
-    answer = node.leases.Renew(pb.RenewRequest(lease_ids=[never]))
-    equal(answer.results[0].outcome, pb.RenewResult.NOT_FOUND, "renewal")
-    equal(listed(node, of("bad"))[1], {}, "records")
+    response = node.leases.Renew(pb.RenewRequest(lease_ids=[unknown_id]))
+    equal(response.results[0].outcome, pb.RenewResult.NOT_FOUND, "renewal")
+    equal(list_all(node, select("bad"))[1], {}, "records")
     return "rejected by Register, Batch and Get, reported by Revoke and Renew"
 
 
 @check("bad-positions-and-tokens")
 def bad_positions_and_tokens(world):
-    """Revisions in the future and invalid page tokens are rejected. A position of another cluster leads to a reset."""
+    """Future revisions and invalid page tokens are rejected. A position from another cluster resets the watch."""
     cluster = world.healthy()
     node = cluster.nodes[1]
-    page = node.registry.List(pb.ListRequest(selector=of("none")))
+    page = node.registry.List(pb.ListRequest(selector=select("none")))
     future = pb.Position(cluster_id=page.position.cluster_id, revision=page.position.revision + 10_000)
-    refusal = watch_refusal(node, pb.WatchRequest(selector=of("none"), after=future))
+    refusal = watch_error(node, pb.WatchRequest(selector=select("none"), after=future))
     equal((refusal.code, refusal.reason), ("OUT_OF_RANGE", "REVISION_IN_FUTURE"), "a future revision")
     other = pb.Position(cluster_id="00000000deadbeef", revision=3)
-    with Watching(node, of("none"), after=other) as watching:
-        first = watching.next()
+    with WatchStream(node, select("none"), after=other) as stream:
+        first = stream.next()
         require(first.kind == pb.WatchResponse.SNAPSHOT, "no snapshot after a position of another cluster")
         equal(first.reset.reason, pb.Reset.OTHER_CLUSTER, "reset")
 
     batch(node, [record("tokens", f"{i}") for i in range(3)])
-    token = node.registry.List(pb.ListRequest(selector=of("tokens"), page_size=1)).next_page_token
+    token = node.registry.List(pb.ListRequest(selector=select("tokens"), page_size=1)).next_page_token
     require(token, "no page token")
 
     def list_with_token(text, selector=None):
-        selector = of("tokens") if selector is None else selector
+        selector = select("tokens") if selector is None else selector
         request = pb.ListRequest(selector=selector, page_size=1, page_token=text)
         return lambda: node.registry.List(request)
 
     for text in ("garbage", "\u00e9\u00e9", "A" * 5000, token[:-2], token + "x"):
-        refused(list_with_token(text), "INVALID_ARGUMENT", "INVALID_FIELD", path="page_token")
-    refused(list_with_token(token, of("others")), "INVALID_ARGUMENT", "INVALID_FIELD", path="page_token")
-    elsewhere = world.shared("elsewhere", lambda: world.cluster("elsewhere", size=1).start())
+        expect_error(list_with_token(text), "INVALID_ARGUMENT", "INVALID_FIELD", path="page_token")
+    expect_error(list_with_token(token, select("others")), "INVALID_ARGUMENT", "INVALID_FIELD", path="page_token")
+    other_cluster = world.shared("elsewhere", lambda: world.cluster("elsewhere", size=1).start())
     try:
-        foreign = elsewhere.nodes[0]
-        batch(foreign, [record("tokens", f"{i}") for i in range(3)])
-        from_there = foreign.registry.List(pb.ListRequest(selector=of("tokens"), page_size=1)).next_page_token
+        foreign_node = other_cluster.nodes[0]
+        batch(foreign_node, [record("tokens", f"{i}") for i in range(3)])
+        foreign_token = foreign_node.registry.List(
+            pb.ListRequest(selector=select("tokens"), page_size=1)
+        ).next_page_token
         try:
-            list_with_token(from_there)()
+            list_with_token(foreign_token)()
         except grpc.RpcError as error:
             refusal = refusal_of(error)
-            known = (("INVALID_ARGUMENT", "INVALID_FIELD"), ("ABORTED", "PAGE_EXPIRED"))
-            require((refusal.code, refusal.reason) in known, f"a foreign token is rejected with {refusal}")
+            allowed = (("INVALID_ARGUMENT", "INVALID_FIELD"), ("ABORTED", "PAGE_EXPIRED"))
+            require((refusal.code, refusal.reason) in allowed, f"a foreign token is rejected with {refusal}")
         else:
             raise Failed("another cluster's page token was accepted")
     finally:
         world.forget("elsewhere")
-    node.registry.List(pb.ListRequest(selector=of("tokens"), page_size=1, page_token=token))
+    node.registry.List(pb.ListRequest(selector=select("tokens"), page_size=1, page_token=token))
     return f"6 invalid tokens rejected, another cluster's with {refusal.reason}; the valid one still works"
 
 
@@ -259,35 +261,37 @@ def bad_selectors_and_options(world):
     cases = [
         ("selector", pb.Selector()),
         ("selector.services.names", pb.Selector(services=pb.Services())),
-        ("selector.services.names[0]", of("not a name")),
-        ("selector.matches[0].field", of("a", matches=[match(field="colour", op=match.IN, values=["red"])])),
-        ("selector.matches[0].op", of("a", matches=[match(field="zone", op=99, values=["z"])])),
-        ("selector.matches[0].op", of("a", matches=[match(field="zone", values=["z"])])),
-        ("selector.matches[0].values", of("a", matches=[match(field="zone", op=match.IN)])),
+        ("selector.services.names[0]", select("not a name")),
+        ("selector.matches[0].field", select("a", matches=[match(field="colour", op=match.IN, values=["red"])])),
+        ("selector.matches[0].op", select("a", matches=[match(field="zone", op=99, values=["z"])])),
+        ("selector.matches[0].op", select("a", matches=[match(field="zone", values=["z"])])),
+        ("selector.matches[0].values", select("a", matches=[match(field="zone", op=match.IN)])),
     ]
     for path, selector in cases:
-        refusal = refused(
+        refusal = expect_error(
             lambda s=selector: node.registry.List(pb.ListRequest(selector=s)), "INVALID_ARGUMENT", "INVALID_FIELD"
         )
         require(any(f.startswith(path) for f in refusal.fields), f"{refusal} does not name {path}")
-        in_watch = watch_refusal(node, pb.WatchRequest(selector=selector))
-        equal((in_watch.code, in_watch.reason), ("INVALID_ARGUMENT", "INVALID_FIELD"), "error of the same watch")
+        watch_failure = watch_error(node, pb.WatchRequest(selector=selector))
+        equal(
+            (watch_failure.code, watch_failure.reason), ("INVALID_ARGUMENT", "INVALID_FIELD"), "error of the same watch"
+        )
     reads = [
         ("read.consistency", pb.ReadOptions(consistency=77)),
-        ("read.max_age", pb.ReadOptions(consistency=pb.ReadOptions.STALE, max_age=span(-1))),
+        ("read.max_age", pb.ReadOptions(consistency=pb.ReadOptions.STALE, max_age=duration(-1))),
         ("read.min_revision", pb.ReadOptions(min_revision=-1)),
     ]
     for path, read in reads:
-        request = pb.ListRequest(selector=of("a"), read=read)
+        request = pb.ListRequest(selector=select("a"), read=read)
         expect_invalid_field(node, lambda r=request: node.registry.List(r), path)
-    request = pb.ListRequest(selector=of("a"), page_size=-1)
+    request = pb.ListRequest(selector=select("a"), page_size=-1)
     expect_invalid_field(node, lambda: node.registry.List(request), "page_size")
-    return f"{len(cases) + len(reads) + 1} rejected with their paths"
+    return f"{len(cases) + len(reads) + 1} rejected with field paths"
 
 
 @check("bad-bytes-on-both-ports")
 def bad_bytes_on_both_ports(world):
-    """Random bytes and broken HTTP requests on the client and the peer port harm nothing."""
+    """A node survives random bytes and malformed HTTP requests on its client and peer ports."""
     cluster = world.healthy()
     server = cluster["n2"]
     rng = world.rng
@@ -333,8 +337,8 @@ def bad_bytes_on_both_ports(world):
     require("panicked at" not in server.output(), "the node panicked")
     register(server.node, record("after-garbage", "x"), permanent=True)
     for node in cluster.nodes:
-        require(len(listed(node, of("after-garbage"))[1]) == 1, f"{node.name} doesn't list a later registration")
-    cluster.state_hashes()
+        require(len(list_all(node, select("after-garbage"))[1]) == 1, f"{node.name} doesn't list a later registration")
+    cluster.assert_same_state()
     return f"{count} invalid inputs, and the node still works"
 
 
@@ -343,31 +347,31 @@ def bad_client_never_reads_its_watches(world):
     """Clients that never read their watches neither delay writes nor make a node use unlimited memory."""
     cluster = world.healthy()
     server = cluster["n3"]
-    payload = {f"k{i}": os.urandom(1500).hex() for i in range(8)}  # 24 KB a record
+    payload = {f"k{i}": os.urandom(1500).hex() for i in range(8)}  # 24 KB per record
     records = [record("unread", f"{i}", metadata=payload) for i in range(80)]
     batch(cluster.nodes[0], records[:40])
     batch(cluster.nodes[0], records[40:])
-    calls = [server.node.registry.Watch(pb.WatchRequest(selector=of("unread"))) for _ in range(40)]
+    calls = [server.node.registry.Watch(pb.WatchRequest(selector=select("unread"))) for _ in range(40)]
     before = resident_mib(server.pid)
     slowest = 0.0
-    for turn in range(30):
+    for iteration in range(30):
         for instance in records:
-            instance.tags[:] = [f"turn-{turn}"]
-        begun = time.monotonic()
+            instance.tags[:] = [f"turn-{iteration}"]
+        started_at = time.monotonic()
         batch(cluster.nodes[1], records[:40])
         batch(cluster.nodes[1], records[40:])
-        slowest = max(slowest, (time.monotonic() - begun) / 2)
-    grown = resident_mib(server.pid) - before
+        slowest = max(slowest, (time.monotonic() - started_at) / 2)
+    growth_mib = resident_mib(server.pid) - before
     require(slowest < 3, f"a write took {slowest:.1f} s because of unread watches")
     # 58 MiB were written. A copy for each of the 40 watches would take 2.3 GiB.
-    require(grown < 700, f"the node grew by {grown:.0f} MiB")
+    require(growth_mib < 700, f"the node grew by {growth_mib:.0f} MiB")
     for call in calls:
         call.cancel()
     for part in (records[:40], records[40:]):
         for instance in part:
             server.node.registry.Deregister(pb.DeregisterRequest(key=instance.key))
-    equal(listed(server.node, of("unread"))[1], {}, "remaining instances")
-    return f"40 unread watches, slowest batch {slowest * 1000:.0f} ms, {grown:.0f} MiB more"
+    equal(list_all(server.node, select("unread"))[1], {}, "remaining instances")
+    return f"40 unread watches, slowest batch {slowest * 1000:.0f} ms, {growth_mib:.0f} MiB more"
 
 
 def resident_mib(pid: int) -> float:
@@ -376,17 +380,20 @@ def resident_mib(pid: int) -> float:
         for line in status:
             if line.startswith("VmRSS:"):
                 return int(line.split()[1]) / 1024
-    raise Failed(f"no VmRSS of {pid}")
+    raise Failed(f"no VmRSS for process {pid}")
 
 
 @check("bad-input-leaves-nodes-healthy")
 def bad_input_leaves_nodes_healthy(world):
-    """After all invalid requests, the nodes run without a panic and have the same state."""
+    """After all the invalid requests, every node is still running, none has panicked, and their states match."""
     cluster = world.healthy()
     for server in cluster:
         require(server.alive, f"{server.name} has exited")
         require("panicked at" not in server.output(), f"{server.name} panicked")
-        poll("a stale read", lambda s=server: s.node.registry.List(
-            pb.ListRequest(selector=everything(), read=stale(), page_size=1)), 5)
-    index = cluster.state_hashes()
+        poll(
+            "a stale read",
+            lambda s=server: s.node.registry.List(pb.ListRequest(selector=select_all(), read=stale(), page_size=1)),
+            5,
+        )
+    index = cluster.assert_same_state()
     return f"state hashes agree at index {index}"

@@ -8,19 +8,19 @@ import threading
 import time
 
 from .checks import Failed, check, http_get, poll, require
-from .client import listed, record, register
-from .disk import disk_cluster, hold_calls
-from .failures import GAP_MAX_MS, everyone_gap
+from .client import list_all, record, register
+from .disk import delay_syscalls, disk_cluster
+from .failures import MAX_GAP_MS, write_gap_ms
 from .load import Registrar
 
-WRITES_FOR_S = 5.0
-# The watchdog transfers the leadership after 2 s.
-TRANSFERRED_WITHIN_S = 6.0
-# It ends the process after 10 s.
-EXITS_WITHIN_S = 25.0
-# Longer than the whole check.
-HELD_S = 90.0
-STUCK = "the API's threads were stuck"
+WRITE_DURATION_S = 5.0
+# The watchdog transfers leadership after 2 s.
+TRANSFER_TIMEOUT_S = 6.0
+# The watchdog exits the process after 10 s.
+EXIT_TIMEOUT_S = 25.0
+# Long enough to keep the threads blocked for the whole check.
+BLOCK_DURATION_S = 90.0
+STUCK_MESSAGE = "the API's threads were stuck"
 
 
 def full_pipe() -> tuple:
@@ -45,8 +45,8 @@ def dropped_lines(server) -> int:
 
 @check("unread-log-output-blocks-no-node")
 def unread_log_output_blocks_no_node(world):
-    """The standard error of all nodes is a full pipe. The nodes start and commit writes, but drop log lines. When the
-    pipe is read again, the log contains the number of dropped lines."""
+    """Every node's stderr is a full pipe. The nodes still start and commit writes, but drop log lines. Once the pipe is
+    drained, the log reports how many lines were dropped."""
     cluster = world.cluster("unread", log_level="roster=trace,h2=debug")
     pipes = {}
     try:
@@ -59,19 +59,19 @@ def unread_log_output_blocks_no_node(world):
             writer.start()
         poll("log lines are dropped", lambda: dropped_lines(leader) > 0, 60)
         poll("each node commits writes", lambda: all(writer.acknowledged_at for writer in writers), 20)
-        begun = time.monotonic()
-        poll("writes continue", lambda: min(w.acknowledged_at[-1] for w in writers) > begun + WRITES_FOR_S, 30)
+        started_at = time.monotonic()
+        poll("writes continue", lambda: min(w.acknowledged_at[-1] for w in writers) > started_at + WRITE_DURATION_S, 30)
         for writer in writers:
             writer.stop()
-        gap = everyone_gap(writers)
-        require(gap < GAP_MAX_MS, f"no write for {gap:.0f} ms")
+        gap = write_gap_ms(writers)
+        require(gap < MAX_GAP_MS, f"no write for {gap:.0f} ms")
         dropped = dropped_lines(leader)
-        read = Reader(pipes[leader.name])
-        poll("the log says that lines were dropped", lambda: "log lines were dropped" in read.text(), 10)
+        reader = PipeReader(pipes[leader.name])
+        poll("the log says that lines were dropped", lambda: "log lines were dropped" in reader.text(), 10)
         total = sum(len(writer.acknowledged) for writer in writers)
         code, _ = leader.terminate()
         require(code == 0, f"SIGTERM: exit code {code}")
-        poll("the last lines arrive", lambda: "roster::server: stopped" in read.text(), 5)
+        poll("the last lines arrive", lambda: "roster::server: stopped" in reader.text(), 5)
         return f"gap {gap:.0f} ms, {total} acknowledged, {dropped} lines dropped"
     finally:
         cluster.close()
@@ -81,35 +81,35 @@ def unread_log_output_blocks_no_node(world):
                 os.close(server.stderr)
 
 
-class Reader:
+class PipeReader:
     """Reads a pipe on a separate thread."""
 
     def __init__(self, pipe: int):
-        self._read = b""
+        self._buffer = b""
         self._pipe = os.dup(pipe)
         threading.Thread(target=self._run, daemon=True).start()
 
     def _run(self) -> None:
         with open(self._pipe, "rb", buffering=0) as pipe:
             while data := pipe.read(65536):
-                self._read += data
+                self._buffer += data
 
     def text(self) -> str:
         """Returns everything that was read so far."""
-        return self._read.decode(errors="replace")
+        return self._buffer.decode(errors="replace")
 
 
 @check(
     "leader-with-stuck-api-threads-is-replaced",
     limit_s=150,
     logs={
-        "API runtime is unresponsive": "the check stops them",
-        "stopping after a fatal error": "the check stops the API's threads, so the node exits",
+        "API runtime is unresponsive": "the check blocks the API threads",
+        "stopping after a fatal error": "the check blocks the API threads, so the node exits",
     },
 )
 def leader_with_stuck_api_threads_is_replaced(world):
-    """The leader's API threads are stopped, while those of Raft continue. Another node soon leads, and the process
-    exits."""
+    """The leader's API threads are blocked while its Raft threads keep running. Another node must take over, and the
+    old leader must then exit."""
     cluster = disk_cluster(world)
     leader = cluster.leader()
     others = cluster.others(leader.name)
@@ -118,18 +118,18 @@ def leader_with_stuck_api_threads_is_replaced(world):
     for writer in writers:
         writer.start()
     poll("writes", lambda: min(len(w.acknowledged) for w in writers) >= 20, 20)
-    tracer = hold_calls(world, leader, "epoll_wait,epoll_pwait,futex", HELD_S, thread="api")
-    begun = time.monotonic()
+    tracer = delay_syscalls(world, leader, "epoll_wait,epoll_pwait,futex", BLOCK_DURATION_S, thread="api")
+    started_at = time.monotonic()
     try:
         names = [server.name for server in others]
         poll(
-            "another node leads",
+            "a new leader is elected",
             lambda: cluster.leader(among=names, within_s=0.5).name != leader.name,
-            TRANSFERRED_WITHIN_S,
+            TRANSFER_TIMEOUT_S,
         )
-        transferred = time.monotonic() - begun
-        poll("the process names the cause", lambda: STUCK in leader.output(), EXITS_WITHIN_S)
-        ends = time.monotonic() - begun
+        transfer_s = time.monotonic() - started_at
+        poll("the process logs the cause", lambda: STUCK_MESSAGE in leader.output(), EXIT_TIMEOUT_S)
+        exit_s = time.monotonic() - started_at
     finally:
         # The process can't exit while a tracer holds its threads.
         tracer.kill()
@@ -137,12 +137,12 @@ def leader_with_stuck_api_threads_is_replaced(world):
     require(code != 0, "the exit code is 0")
     for writer in writers:
         writer.stop()
-    gap = everyone_gap(writers)
+    gap = write_gap_ms(writers)
     cluster.heal()
     for server in cluster:
-        records = listed(server.node)[1]
+        records = list_all(server.node)[1]
         for writer in writers:
-            writer.none_missing(records)
-    if not transferred < ends:
+            writer.assert_none_missing(records)
+    if not transfer_s < exit_s:
         raise Failed("the process exited before the leadership was transferred")
-    return f"another node leads after {transferred:.1f} s, gap {gap:.0f} ms, exit {code} after {ends:.1f} s"
+    return f"new leader after {transfer_s:.1f} s, gap {gap:.0f} ms, exit {code} after {exit_s:.1f} s"

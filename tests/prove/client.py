@@ -1,5 +1,4 @@
-"""Clients of a node's API: stubs with a default deadline, parsed errors, and short functions for records and
-selectors."""
+"""API client utilities: stubs with a default deadline, error parsing, and builders for records and selectors."""
 
 from __future__ import annotations
 
@@ -14,10 +13,10 @@ from grpc_status import rpc_status
 from .checks import Failed, equal, require
 from .stubs import pb
 
-CALL_S = 10.0
-# The documented maximum. A larger response must fail here, because it would fail for a user, too.
+CALL_TIMEOUT_S = 10.0
+# The documented maximum response size. Enforce it here, as a real client might.
 RESPONSE_MAX_BYTES = 2 << 20
-CHANNEL = [
+CHANNEL_OPTIONS = [
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
     ("grpc.use_local_subchannel_pool", 1),
@@ -29,7 +28,7 @@ CHANNEL = [
 ]
 
 
-def span(seconds: float) -> duration_pb2.Duration:
+def duration(seconds: float) -> duration_pb2.Duration:
     """Converts seconds to a `Duration`."""
     nanos = round(seconds * 1e9)
     return duration_pb2.Duration(seconds=nanos // 10**9, nanos=nanos % 10**9)
@@ -42,7 +41,7 @@ def seconds(duration: duration_pb2.Duration) -> float:
 
 @dataclass
 class Refusal:
-    """An error of the API with its details."""
+    """An API error with its parsed details."""
 
     code: str
     reason: str = ""
@@ -85,8 +84,8 @@ def refusal_of_status(status: status_pb2.Status, code: str | None = None) -> Ref
         elif detail.Is(error_details_pb2.RetryInfo.DESCRIPTOR):
             refusal.retry_after = seconds(error_details_pb2.RetryInfo.FromString(detail.value).retry_delay)
         elif detail.Is(error_details_pb2.BadRequest.DESCRIPTOR):
-            bad = error_details_pb2.BadRequest.FromString(detail.value)
-            refusal.violations = [(v.field, v.description) for v in bad.field_violations]
+            bad_request = error_details_pb2.BadRequest.FromString(detail.value)
+            refusal.violations = [(v.field, v.description) for v in bad_request.field_violations]
         elif detail.Is(error_details_pb2.QuotaFailure.DESCRIPTOR):
             refusal.quota = True
         elif detail.Is(error_details_pb2.ResourceInfo.DESCRIPTOR):
@@ -110,15 +109,15 @@ def refusal_of(error: grpc.RpcError) -> Refusal:
     return refusal_of_status(status, error.code().name)
 
 
-def refused(call, code: str, *reasons: str, outcome: str | None = None, path: str | None = None) -> Refusal:
-    """Makes a call that must fail with this code and one of these reasons, and returns the error. `path` is a field
-    that the error must name."""
+def expect_error(call, code: str, *reasons: str, outcome: str | None = None, path: str | None = None) -> Refusal:
+    """Asserts that the call fails with `code` and one of `reasons`, and returns the error. If `path` is given, the
+    error must name that field."""
     try:
-        answer = call()
+        response = call()
     except grpc.RpcError as error:
         refusal = refusal_of(error)
     else:
-        raise Failed(f"returned {str(answer)[:200]!r} instead of {code}/{'|'.join(reasons)}")
+        raise Failed(f"returned {str(response)[:200]!r} instead of {code}/{'|'.join(reasons)}")
     is_expected = refusal.code == code and refusal.reason in reasons
     require(is_expected, f"{refusal} instead of {code}/{'|'.join(reasons)}")
     equal(refusal.domain, "roster", "ErrorInfo.domain")
@@ -135,16 +134,16 @@ class _Unary:
     def __init__(self, method):
         self._method = method
 
-    def __call__(self, request, timeout=CALL_S, **more):
-        return self._method(request, timeout=timeout, **more)
+    def __call__(self, request, timeout=CALL_TIMEOUT_S, **kwargs):
+        return self._method(request, timeout=timeout, **kwargs)
 
-    def future(self, request, timeout=CALL_S, **more):
+    def future(self, request, timeout=CALL_TIMEOUT_S, **kwargs):
         """Makes the call without waiting for it."""
-        return self._method.future(request, timeout=timeout, **more)
+        return self._method.future(request, timeout=timeout, **kwargs)
 
 
-class _Calls:
-    """A generated stub whose unary calls have a default deadline. The caller must end streams."""
+class _Stub:
+    """A generated stub whose unary calls have a default deadline. Streaming calls have none."""
 
     def __init__(self, stub):
         self._stub = stub
@@ -155,22 +154,22 @@ class _Calls:
 
 
 class Node:
-    """The client port of a node."""
+    """A client connected to one node."""
 
     def __init__(self, name: str, address: str):
         self.name = name
         self.address = address
-        self.channel = grpc.insecure_channel(address, CHANNEL)
-        self.registry = _Calls(pb.RegistryStub(self.channel))
-        self.leases = _Calls(pb.LeasesStub(self.channel))
-        self.cluster = _Calls(pb.ClusterStub(self.channel))
+        self.channel = grpc.insecure_channel(address, CHANNEL_OPTIONS)
+        self.registry = _Stub(pb.RegistryStub(self.channel))
+        self.leases = _Stub(pb.LeasesStub(self.channel))
+        self.cluster = _Stub(pb.ClusterStub(self.channel))
 
     def status(self, timeout=2.0):
         """Returns the node's status, which needs no quorum."""
         return self.cluster.GetNodeStatus(pb.GetNodeStatusRequest(), timeout=timeout)
 
     def close(self) -> None:
-        """Closes the connection, and thereby all its streams."""
+        """Closes the connection and all its streams."""
         self.channel.close()
 
 
@@ -186,21 +185,21 @@ def record(service: str, id: str = "", namespace: str = "", **fields):
     return pb.Instance(key=key(service, id, namespace), **fields)
 
 
-def register(node: Node, instance, *, ttl=None, lease=None, permanent=False, expected=None, timeout=CALL_S):
-    """Registers an instance. By default, it gets its own lease with the default TTL."""
+def register(node: Node, instance, *, ttl=None, lease=None, permanent=False, expected=None, timeout=CALL_TIMEOUT_S):
+    """Registers an instance. By default, it gets a dedicated lease with the default TTL."""
     request = pb.RegisterRequest(instance=instance)
     if permanent:
         request.permanent = True
     elif lease is not None:
         request.lease_id = lease
     elif ttl is not None:
-        request.own_lease.ttl.CopyFrom(span(ttl))
+        request.own_lease.ttl.CopyFrom(duration(ttl))
     if expected is not None:
         request.expected_mod_revision = expected
     return node.registry.Register(request, timeout=timeout)
 
 
-def batch(node: Node, instances, *, lease=None, timeout=CALL_S):
+def batch(node: Node, instances, *, lease=None, timeout=CALL_TIMEOUT_S):
     """Registers several instances with one call. Without a lease, they are permanent."""
     request = pb.BatchRegisterRequest(instances=instances)
     if lease is None:
@@ -212,15 +211,15 @@ def batch(node: Node, instances, *, lease=None, timeout=CALL_S):
 
 def grant(node: Node, ttl: float, lease_id: int = 0):
     """Grants a lease."""
-    return node.leases.GrantLease(pb.GrantLeaseRequest(lease_id=lease_id, ttl=span(ttl)))
+    return node.leases.GrantLease(pb.GrantLeaseRequest(lease_id=lease_id, ttl=duration(ttl)))
 
 
-def of(*services: str, namespace: str = "", **fields):
+def select(*services: str, namespace: str = "", **fields):
     """Returns a selector for these services."""
     return pb.Selector(namespace=namespace, services=pb.Services(names=services), **fields)
 
 
-def everything():
+def select_all():
     """Returns a selector for all instances."""
     return pb.Selector(all_namespaces=True, all_services=True)
 
@@ -229,7 +228,7 @@ def stale(max_age: float | None = None):
     """Returns the options of a stale read."""
     options = pb.ReadOptions(consistency=pb.ReadOptions.STALE)
     if max_age is not None:
-        options.max_age.CopyFrom(span(max_age))
+        options.max_age.CopyFrom(duration(max_age))
     return options
 
 
@@ -239,7 +238,7 @@ def key_of(instance_or_key) -> tuple:
     return (k.namespace or "default", k.service, k.id)
 
 
-def pages(node: Node, selector, read=None, page_size: int = 5000, timeout=CALL_S, next_node=None):
+def pages(node: Node, selector, read=None, page_size: int = 5000, timeout=CALL_TIMEOUT_S, next_node=None):
     """Yields the pages of a list. `next_node` returns the node for each page after the first."""
     token = ""
     while True:
@@ -254,10 +253,10 @@ def pages(node: Node, selector, read=None, page_size: int = 5000, timeout=CALL_S
         node = next_node(node) if next_node else node
 
 
-def listed(node: Node, selector=None, read=None, page_size: int = 5000, timeout=CALL_S, next_node=None):
-    """Returns the revision and the records of a whole list. All pages must have one revision, and repeat no record."""
+def list_all(node: Node, selector=None, read=None, page_size: int = 5000, timeout=CALL_TIMEOUT_S, next_node=None):
+    """Fetches all pages and returns (revision, records). Fails if the pages differ in revision or overlap."""
     records, revision = {}, None
-    for page in pages(node, everything() if selector is None else selector, read, page_size, timeout, next_node):
+    for page in pages(node, select_all() if selector is None else selector, read, page_size, timeout, next_node):
         if revision is None:
             revision = page.header.revision
         equal(page.header.revision, revision, "revision of a later page")
@@ -267,13 +266,13 @@ def listed(node: Node, selector=None, read=None, page_size: int = 5000, timeout=
     return revision, records
 
 
-class Watching:
+class WatchStream:
     """A watch that returns one message at a time, each with a deadline."""
 
     def __init__(self, node: Node, selector, timeout: float | None = None, **request):
         self.call = node.registry.Watch(pb.WatchRequest(selector=selector, **request), timeout=timeout)
 
-    def next(self, within_s: float = CALL_S):
+    def next(self, within_s: float = CALL_TIMEOUT_S):
         """Returns the next message. Cancels the watch and fails if none arrives in time."""
         import threading
 
@@ -290,12 +289,12 @@ class Watching:
         finally:
             timer.cancel()
 
-    def until(self, wanted, within_s: float = CALL_S):
-        """Receives messages until one satisfies `wanted`, and returns it."""
+    def until(self, predicate, within_s: float = CALL_TIMEOUT_S):
+        """Receives messages until one satisfies `predicate`, and returns it."""
         deadline = time.monotonic() + within_s
         while True:
             message = self.next(max(0.01, deadline - time.monotonic()))
-            if wanted(message):
+            if predicate(message):
                 return message
 
     def __enter__(self):

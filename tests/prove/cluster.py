@@ -1,6 +1,6 @@
 """Starts, pauses and stops clusters of real `roster server` processes.
 
-Every node has its own data directory and log in the folder of the run. All waits poll for a condition with a deadline.
+Each node has its own data directory and log file under the run directory. All waits poll with a deadline.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from pathlib import Path
 import grpc
 
 from .checks import Failed, equal, poll, require
-from .client import Node, Refusal, listed, record, refusal_of, register
+from .client import Node, Refusal, list_all, record, refusal_of, register
 from .links import Links
 from .stubs import pb
 
-START_S = 30.0
-STOP_S = 15.0
-# These are below the ports for outgoing connections, so that no connection takes the port of a killed node.
+START_TIMEOUT_S = 30.0
+STOP_TIMEOUT_S = 15.0
+# Stay below the ephemeral port range, so that an outgoing connection can't take a killed node's port.
 PORTS = range(15_000, 30_000)
 _used_ports: set = set()
 
 
 def free_port() -> int:
-    """Returns a free TCP port of the loopback address. No port is returned twice."""
+    """Returns a free loopback TCP port. No port is returned twice."""
     for port in random.SystemRandom().sample(PORTS, 500):
         if port in _used_ports:
             continue
@@ -43,10 +43,10 @@ def free_port() -> int:
     raise Failed("no free port")
 
 
-def environment(**more) -> dict:
-    """Returns the environment of a new process, which inherits no ROSTER_ variable."""
+def environment(**extra) -> dict:
+    """Returns the environment for a child process, with inherited ROSTER_* variables removed."""
     clean = {name: value for name, value in os.environ.items() if not name.startswith("ROSTER_")}
-    return {**clean, "RUST_BACKTRACE": "1", **more}
+    return {**clean, "RUST_BACKTRACE": "1", **extra}
 
 
 class Process:
@@ -79,7 +79,7 @@ class Process:
 
     @property
     def alive(self) -> bool:
-        """Returns whether the process is running or paused."""
+        """Returns True if the process is running or paused."""
         return self.popen is not None and self.popen.poll() is None
 
     def signal(self, number: int) -> None:
@@ -88,14 +88,13 @@ class Process:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Kills the process with SIGKILL, and waits until it has ended."""
+        """Kills the process with SIGKILL and waits for it to exit."""
         if self.alive:
             self.signal(signal.SIGKILL)
             self.popen.wait(10)
 
     def wait(self, within_s: float) -> int:
-        """Waits until the process ends, and returns the exit code. A negative one is the signal that killed the
-        process."""
+        """Waits for the process to exit and returns its exit code, or -N if signal N killed it."""
         try:
             return self.popen.wait(within_s)
         except subprocess.TimeoutExpired:
@@ -124,8 +123,9 @@ class Server(Process):
         """Returns the address for clients."""
         return f"127.0.0.1:{self.client_port}"
 
-    def command(self, **changes) -> list:
-        """Returns the command line. `changes` replaces flags by name (`data_dir=…`), and None removes one."""
+    def command(self, **overrides) -> list:
+        """Returns the command line. `overrides` replaces flags by name (`data_dir=…`); a value of None removes the
+        flag."""
         flags = {
             "name": self.name,
             "data_dir": self.data,
@@ -133,7 +133,7 @@ class Server(Process):
             "peer_addr": f"127.0.0.1:{self.peer_port}",
             "peer_advertise_addr": f"127.0.0.1:{self.advertised_port}" if self.cluster.proxied else None,
             "initial_cluster": self.cluster.initial_cluster,
-            **changes,
+            **overrides,
         }
         command = [self.cluster.binary, "server"]
         for flag, value in flags.items():
@@ -143,18 +143,18 @@ class Server(Process):
                 command += ["--" + flag.replace("_", "-"), str(value)]
         return command
 
-    def start(self, **changes) -> "Server":
+    def start(self, **overrides) -> "Server":
         """Starts the node, and creates a client for it."""
-        self.spawn(self.command(**changes), environment(ROSTER_LOG=self.cluster.log_level))
+        self.spawn(self.command(**overrides), environment(ROSTER_LOG=self.cluster.log_level))
         if self.node is None:
             self.node = Node(self.name, self.client_address)
         return self
 
-    def fails_to_start(self, *words: str, within_s: float = 20.0, **changes) -> str:
-        """Starts the node, which must exit with an error. Returns the line of the output that contains one of the
-        words, in upper or lower case."""
+    def expect_start_failure(self, *keywords: str, within_s: float = 20.0, **overrides) -> str:
+        """Starts the node and asserts that it exits with an error. Returns the last output line that contains one of
+        `keywords`, ignoring case."""
         before = len(self.output())
-        self.start(**changes)
+        self.start(**overrides)
         try:
             code = self.wait(within_s)
         finally:
@@ -163,23 +163,23 @@ class Server(Process):
         require(code > 0, f"exited with {code} instead of an error: {text[-300:]!r}")
         require("panicked at" not in text, f"panicked: {text[-300:]!r}")
         for line in reversed(text.splitlines()):
-            if any(word.lower() in line.lower() for word in words):
+            if any(keyword.lower() in line.lower() for keyword in keywords):
                 return line.strip()
-        raise Failed(f"exited with {code}, but {text[-300:]!r} contains none of {words}")
+        raise Failed(f"exited with {code}, but {text[-300:]!r} contains none of {keywords}")
 
     def terminate(self) -> tuple:
         """Stops the node with SIGTERM. Returns the exit code and the duration in seconds."""
-        begun = time.monotonic()
+        started_at = time.monotonic()
         self.signal(signal.SIGTERM)
-        code = self.wait(STOP_S)
-        return code, time.monotonic() - begun
+        code = self.wait(STOP_TIMEOUT_S)
+        return code, time.monotonic() - started_at
 
     def pause(self) -> None:
         """Pauses the node with SIGSTOP."""
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Continues a paused node with SIGCONT."""
+        """Resumes a paused node with SIGCONT."""
         self.signal(signal.SIGCONT)
 
 
@@ -220,14 +220,14 @@ class Cluster:
         return [server for server in self if server.name != name]
 
     def start(self) -> "Cluster":
-        """Starts all nodes, and waits until each answers linearizable reads."""
+        """Starts all nodes, and waits until each serves linearizable reads."""
         for server in self:
             server.start()
         self.wait_ready()
         return self
 
     def heal(self) -> None:
-        """Reconnects, continues or restarts all nodes, and waits until each answers linearizable reads."""
+        """Reconnects, resumes or restarts all nodes, and waits until each serves linearizable reads."""
         if self.links:
             self.links.heal()
         for server in self:
@@ -236,16 +236,16 @@ class Cluster:
                 server.start()
         self.wait_ready()
 
-    def wait_ready(self, names=None, within_s: float = START_S) -> float:
-        """Waits until these nodes answer linearizable reads. Returns how long that took."""
-        begun = time.monotonic()
+    def wait_ready(self, names=None, within_s: float = START_TIMEOUT_S) -> float:
+        """Waits until these nodes serve linearizable reads. Returns how long that took."""
+        started_at = time.monotonic()
         for server in self:
             if names is None or server.name in names:
-                poll(f"{server.name} answers a linearizable read", lambda s=server: self._answers_reads(s), within_s)
-        return time.monotonic() - begun
+                poll(f"{server.name} serves a linearizable read", lambda s=server: self._serves_reads(s), within_s)
+        return time.monotonic() - started_at
 
     @staticmethod
-    def _answers_reads(server: Server) -> bool:
+    def _serves_reads(server: Server) -> bool:
         if not server.alive:
             raise Failed(f"{server.name} has exited: {server.output()[-300:]!r}")
         try:
@@ -255,9 +255,9 @@ class Cluster:
         return True
 
     def leader(self, among=None, within_s: float = 10.0) -> Server:
-        """Returns the leader. It and a majority of the nodes must agree that it leads in the latest term."""
+        """Waits until a majority, including the leader itself, agrees on the leader and term. Returns the leader."""
 
-        def agreed():
+        def agreed_leader():
             votes: dict = {}
             for server in self:
                 if (among is None or server.name in among) and server.alive:
@@ -273,53 +273,53 @@ class Cluster:
                     return self[leader]
             raise Failed(f"the nodes report {votes}")
 
-        return poll("the nodes agree on a leader", agreed, within_s)
+        return poll("the nodes agree on a leader", agreed_leader, within_s)
 
     def follower(self) -> Server:
-        """Returns a server that doesn't lead."""
+        """Returns any follower."""
         return self.others(self.leader().name)[0]
 
-    def state_hashes(self, within_s: float = 20.0) -> int:
-        """Verifies that all nodes have the same state hash at one applied index, and returns the index. Small writes
-        ensure that the nodes reach it."""
+    def assert_same_state(self, within_s: float = 20.0) -> int:
+        """Asserts that all nodes have the same state hash at the same log index, and returns that index. Issues small
+        writes to advance the log to it."""
         deadline = time.monotonic() + within_s
-        last = "no attempt"
+        last_error = "no attempt"
         for attempt in range(100):
-            at = max(server.node.status().applied_index for server in self) + 4
-            asked = [
-                server.node.cluster.GetStateHash.future(pb.GetStateHashRequest(at_index=at), timeout=5)
+            index = max(server.node.status().applied_index for server in self) + 4
+            calls = [
+                server.node.cluster.GetStateHash.future(pb.GetStateHashRequest(at_index=index), timeout=5)
                 for server in self
             ]
-            mover = next(iter(self)).node
+            writer = next(iter(self)).node
             count = 0
-            while not all(call.done() for call in asked):
+            while not all(call.done() for call in calls):
                 count += 1
                 fields = {"metadata": {"count": f"{attempt}.{count}"}}
-                register(mover, record("prove-hash", "mover", "prove", **fields), permanent=True)
+                register(writer, record("prove-hash", "mover", "prove", **fields), permanent=True)
                 time.sleep(0.02)
             try:
-                answers = [call.result() for call in asked]
+                responses = [call.result() for call in calls]
             except grpc.RpcError as error:
-                last = str(refusal_of(error))
+                last_error = str(refusal_of(error))
             else:
-                for answer in answers:
-                    equal(answer.applied_index, at, f"applied_index of {answer.header.node}")
-                hashes = {answer.header.node: answer.hash.hex()[:16] for answer in answers}
-                require(len(set(hashes.values())) == 1, f"state hashes at index {at} differ: {hashes}")
-                require(answers[0].hash, "the state hash is empty")
-                return at
+                for response in responses:
+                    equal(response.applied_index, index, f"applied_index of {response.header.node}")
+                hashes = {response.header.node: response.hash.hex()[:16] for response in responses}
+                require(len(set(hashes.values())) == 1, f"state hashes at index {index} differ: {hashes}")
+                require(responses[0].hash, "the state hash is empty")
+                return index
             if time.monotonic() > deadline:
                 break
-        raise Failed(f"no common state hash within {within_s:g} s ({last})")
+        raise Failed(f"no common state hash within {within_s:g} s ({last_error})")
 
-    def same_lists(self) -> tuple:
+    def assert_same_lists(self) -> tuple:
         """Verifies that all nodes return the same list at one revision. Returns the revision and the records."""
 
-        def same():
-            answers = [listed(server.node) for server in self if server.alive]
-            return answers[0] if all(answer == answers[0] for answer in answers) else None
+        def common_list():
+            responses = [list_all(server.node) for server in self if server.alive]
+            return responses[0] if all(response == responses[0] for response in responses) else None
 
-        return poll("all nodes return the same list at one revision", same, 10)
+        return poll("all nodes return the same list at one revision", common_list, 10)
 
     def close(self) -> None:
         """Kills all nodes and closes all connections."""
@@ -333,12 +333,12 @@ class Cluster:
             self.links = None
 
 
-def everyone(servers, call) -> list:
-    """Calls `call(server)` for all servers in parallel. Returns the results, which may also be Refusal or Failed."""
+def call_all(servers, call) -> list:
+    """Calls `call(server)` for all servers in parallel. Errors are returned as Refusal or Failed values."""
     servers = list(servers)
     results: list = [None] * len(servers)
 
-    def one(index, server):
+    def worker(index, server):
         try:
             results[index] = call(server)
         except grpc.RpcError as error:
@@ -346,7 +346,7 @@ def everyone(servers, call) -> list:
         except Failed as failed:
             results[index] = failed
 
-    threads = [threading.Thread(target=one, args=(i, s), daemon=True) for i, s in enumerate(servers)]
+    threads = [threading.Thread(target=worker, args=(i, s), daemon=True) for i, s in enumerate(servers)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -354,6 +354,6 @@ def everyone(servers, call) -> list:
     return results
 
 
-def is_unavailable(answer, *reasons: str) -> bool:
-    """Returns whether a result of `everyone` is UNAVAILABLE with one of these reasons."""
-    return isinstance(answer, Refusal) and answer.code == "UNAVAILABLE" and answer.reason in reasons
+def is_unavailable(response, *reasons: str) -> bool:
+    """Returns True if a result of `call_all` is UNAVAILABLE with one of these reasons."""
+    return isinstance(response, Refusal) and response.code == "UNAVAILABLE" and response.reason in reasons

@@ -12,23 +12,23 @@ from pathlib import Path
 import grpc
 
 from .checks import Failed, Skipped, check, equal, poll, require
-from .client import listed, of, record, refusal_of, register, stale
-from .cluster import everyone, is_unavailable
-from .load import Registrar, many_registers
+from .client import list_all, record, refusal_of, register, select, stale
+from .cluster import call_all, is_unavailable
+from .load import Registrar, register_many
 
 # RocksDB's log: blocks of 32 KiB, records with a header of checksum (4), length (2), type (1).
 BLOCK_BYTES = 32 << 10
 HEADER_BYTES = 7
 FULL_RECORD = 1
 IMAGE_MIB = 160
-SYNCS = "fsync,fdatasync"
-# The delay of each sync of the leader, and the time in which it must be restarted after it was killed.
-SYNC_HELD_S = 1.5
-RESTART_WITHIN_S = 0.1
+SYNC_SYSCALLS = "fsync,fdatasync"
+# The delay injected into each fsync on the leader, and the maximum time between killing and restarting the leader.
+SYNC_DELAY_S = 1.5
+MAX_RESTART_DELAY_S = 0.1
 
 
 def disk_cluster(world):
-    """Returns the cluster whose disks are damaged, after healing it."""
+    """Heals and returns the cluster shared by the disk fault checks."""
     cluster = world.shared("disk", lambda: world.cluster("disk").start())
     cluster.heal()
     return cluster
@@ -37,15 +37,15 @@ def disk_cluster(world):
 def log_files(data: Path) -> list:
     """Returns RocksDB's write-ahead logs in a data directory, oldest first."""
     found = [path for path in data.rglob("*.log") if path.stem.isdigit()]
-    require(found, f"no write-ahead log below {data}: {[str(p) for p in data.rglob('*')][:20]}")
+    require(found, f"no write-ahead log under {data}: {[str(p) for p in data.rglob('*')][:20]}")
     return sorted(found, key=lambda path: int(path.stem))
 
 
-def killed_follower(cluster, service: str, count: int):
+def populate_and_kill_follower(cluster, service: str, count: int):
     """Registers `count` instances, waits until a follower has them, and kills it."""
     follower = cluster.follower()
-    many_registers(cluster.leader().node, [record(service, f"{i}") for i in range(count)])
-    listed(follower.node, of(service))
+    register_many(cluster.leader().node, [record(service, f"{i}") for i in range(count)])
+    list_all(follower.node, select(service))
     follower.kill()
     return follower
 
@@ -54,19 +54,19 @@ def killed_follower(cluster, service: str, count: int):
 def flipped_byte_in_log_is_detected(world):
     """A node doesn't start with a flipped byte in the middle of its log. The error names the file or the directory."""
     cluster = disk_cluster(world)
-    server = killed_follower(cluster, "flipped", 1500)
+    server = populate_and_kill_follower(cluster, "flipped", 1500)
     log = max(log_files(server.data), key=lambda path: path.stat().st_size)
     size = log.stat().st_size
     require(size > 20_000, f"the log has only {size} bytes")
     offset = size // 2
     flip(log, offset)
-    line = server.fails_to_start("corrupt", "checksum")
-    named = str(server.data) in server.output() or log.name in server.output()
-    require(named, f"neither the directory nor {log.name} is named: {line}")
+    line = server.expect_start_failure("corrupt", "checksum")
+    mentions_path = str(server.data) in server.output() or log.name in server.output()
+    require(mentions_path, f"the error mentions neither the directory nor {log.name}: {line}")
     flip(log, offset)
     server.start()
     cluster.wait_ready()
-    cluster.state_hashes()
+    cluster.assert_same_state()
     return f"byte {offset} of {size}: {line}"
 
 
@@ -83,24 +83,23 @@ def flip(path: Path, offset: int) -> None:
 
 @check("torn-tail-of-log-is-recovered")
 def torn_tail_of_log_is_recovered(world):
-    """A node starts with an incomplete record at the end of its log, as a crash may leave it. No instance is
-    missing."""
+    """A node recovers from a torn write at the end of its log without losing any instances."""
     cluster = disk_cluster(world)
-    server = killed_follower(cluster, "torn", 300)
+    server = populate_and_kill_follower(cluster, "torn", 300)
     log = log_files(server.data)[-1]
-    torn = tear(log)
+    torn_bytes = tear(log)
     server.start()
     cluster.wait_ready()
-    equal(len(listed(server.node, of("torn"))[1]), 300, "instances on the restarted node")
-    cluster.state_hashes()
-    return f"{torn} bytes of a record of 1,000 at the end of {log.name}: recovered"
+    equal(len(list_all(server.node, select("torn"))[1]), 300, "instances on the restarted node")
+    cluster.assert_same_state()
+    return f"{torn_bytes} bytes of a 1,000-byte record at the end of {log.name}: recovered"
 
 
 def tear(log: Path) -> int:
     """Appends an incomplete record, like a crash during a write. Returns the number of bytes."""
-    room = BLOCK_BYTES - log.stat().st_size % BLOCK_BYTES
+    remaining = BLOCK_BYTES - log.stat().st_size % BLOCK_BYTES
     # Like RocksDB, this fills the rest of a block with zeros if no header fits.
-    padding = b"\0" * room if room < HEADER_BYTES else b""
+    padding = b"\0" * remaining if remaining < HEADER_BYTES else b""
     header = b"\x12\x34\x56\x78" + (1000).to_bytes(2, "little") + bytes([FULL_RECORD])
     with open(log, "ab") as file:
         file.write(padding + header + b"t" * 50)
@@ -116,9 +115,9 @@ def swapped_data_directory_is_rejected(world):
     server, other = cluster.others(cluster.leader().name)
     server.kill()
     other.kill()
-    line = server.fails_to_start("belongs to", "another node", "other node", other.name, data_dir=other.data)
+    line = server.expect_start_failure("belongs to", "another node", "other node", other.name, data_dir=other.data)
     cluster.heal()
-    cluster.state_hashes()
+    cluster.assert_same_state()
     return line
 
 
@@ -132,41 +131,41 @@ def wiped_node_casts_no_vote(world):
     wiped, other = cluster.others(leader.name)
     cluster_id = other.node.status().header.cluster_id
     wiped.kill()
-    kept = wiped.data.with_name(f"{wiped.name}-kept")
-    wiped.data.rename(kept)
+    wiped_backup = wiped.data.with_name(f"{wiped.name}-kept")
+    wiped.data.rename(wiped_backup)
     leader.kill()  # now the wiped node's vote would make a quorum
-    line = wiped.fails_to_start("can't replace a member", within_s=20)
-    answers = everyone([other], lambda s: register(s.node, record("wiped", "y"), timeout=6))
-    require(is_unavailable(answers[0], "NO_LEADER", "NO_QUORUM"), f"a write with a wiped voter: {answers[0]}")
+    line = wiped.expect_start_failure("can't replace a member", within_s=20)
+    responses = call_all([other], lambda s: register(s.node, record("wiped", "y"), timeout=6))
+    require(is_unavailable(responses[0], "NO_LEADER", "NO_QUORUM"), f"a write with a wiped voter: {responses[0]}")
 
     # Two wiped nodes must not create a new cluster, neither alone nor with the third node.
     other.kill()
-    kept_other = other.data.with_name(f"{other.name}-kept")
-    other.data.rename(kept_other)
+    other_backup = other.data.with_name(f"{other.name}-kept")
+    other.data.rename(other_backup)
     shutil.rmtree(wiped.data, ignore_errors=True)
     leader.start()
-    begun = time.monotonic()
+    started_at = time.monotonic()
     wiped.start()
     other.start()
 
     def none_serves():
         for server in (wiped, other, leader):
             if server.alive:
-                answer = everyone([server], lambda s: register(s.node, record("wiped", "z"), timeout=2))[0]
-                if hasattr(answer, "header"):
-                    raise RuntimeError(f"{server.name} serves cluster {answer.header.cluster_id}")
-        return not wiped.alive and not other.alive or time.monotonic() > begun + 15
+                response = call_all([server], lambda s: register(s.node, record("wiped", "z"), timeout=2))[0]
+                if hasattr(response, "header"):
+                    raise RuntimeError(f"{server.name} serves cluster {response.header.cluster_id}")
+        return not wiped.alive and not other.alive or time.monotonic() > started_at + 15
 
     poll("the wiped nodes exit", none_serves, 30)
-    ended = [server.name for server in (wiped, other) if not server.alive]
-    equal(sorted(ended), sorted([wiped.name, other.name]), "wiped nodes that exited")
-    for server, backup in ((wiped, kept), (other, kept_other)):
+    exited = [server.name for server in (wiped, other) if not server.alive]
+    equal(sorted(exited), sorted([wiped.name, other.name]), "wiped nodes that exited")
+    for server, backup in ((wiped, wiped_backup), (other, other_backup)):
         shutil.rmtree(server.data, ignore_errors=True)
         backup.rename(server.data)
     cluster.heal()
     equal(cluster.nodes[0].status().header.cluster_id, cluster_id, "cluster id")
-    require(("default", "wiped", "x") in listed(cluster.nodes[1], of("wiped"))[1], "the record is missing")
-    cluster.state_hashes()
+    require(("default", "wiped", "x") in list_all(cluster.nodes[1], select("wiped"))[1], "the record is missing")
+    cluster.assert_same_state()
     return line
 
 
@@ -177,7 +176,7 @@ def data_directory_is_locked(world):
     server, other = cluster.others(cluster.leader().name)
     other.kill()
     advertised = f"127.0.0.1:{server.peer_port}"
-    line = other.fails_to_start(
+    line = other.expect_start_failure(
         "in use", "lock", data_dir=server.data, name=server.name, peer_advertise_addr=advertised
     )
     cluster.heal()
@@ -185,8 +184,8 @@ def data_directory_is_locked(world):
 
 
 class Image:
-    """A mounted ext4 file system in a file, which contains the data of a node. A copy of the file after `kill -9` has
-    the same contents as a disk after a power cut: only what was synced."""
+    """A loop-mounted ext4 image that holds a node's data. Copying the image after `kill -9` simulates a power cut,
+    because the copy contains only data that was synced."""
 
     def __init__(self, file: Path, mountpoint: Path):
         self.file, self.mountpoint = file, mountpoint
@@ -220,16 +219,16 @@ class Image:
             self.device = ""
 
 
-def command(*words) -> str:
+def command(*args) -> str:
     """Runs a program that must succeed, and returns its output."""
-    done = subprocess.run([str(word) for word in words], capture_output=True, text=True, timeout=60, check=False)
-    if done.returncode != 0:
-        raise Failed(f"{' '.join(str(word) for word in words)}: {done.stderr.strip()}")
-    return done.stdout
+    result = subprocess.run([str(arg) for arg in args], capture_output=True, text=True, timeout=60, check=False)
+    if result.returncode != 0:
+        raise Failed(f"{' '.join(str(arg) for arg in args)}: {result.stderr.strip()}")
+    return result.stdout
 
 
-class PowerCuts:
-    """A cluster whose nodes store their data on images."""
+class PowerCutCluster:
+    """A cluster whose nodes store their data on disk images."""
 
     def __init__(self, world):
         needed = ["losetup", "mkfs.ext4", "mount", "umount"]
@@ -258,7 +257,7 @@ class PowerCuts:
             raise Skipped(f"can't mount a file system from a file: {failed}") from None
 
     def cut(self, server) -> None:
-        """Simulates a power cut of a killed node. It will start with the data that was synced."""
+        """Simulates a power cut on a killed node, discarding all unsynced data."""
         self.cuts += 1
         image = self.images[server.name].cut(self.cluster.root / f"{server.name}-cut{self.cuts}.img")
         self.images[server.name] = image.mount()
@@ -270,17 +269,17 @@ class PowerCuts:
             image.unmount()
 
 
-def power_cuts(world) -> PowerCuts:
-    """Returns the cluster that the checks share, after healing it."""
-    shared = world.shared("power", lambda: PowerCuts(world))
+def power_cut_cluster(world) -> PowerCutCluster:
+    """Heals and returns the cluster shared by the power cut checks."""
+    shared = world.shared("power", lambda: PowerCutCluster(world))
     shared.cluster.heal()
     return shared
 
 
 @check("vote-survives-power-cut")
 def vote_survives_power_cut(world):
-    """A granted vote survives a power cut: alone, the restarted voter still reports the term of the vote."""
-    shared = power_cuts(world)
+    """A granted vote survives a power cut: restarted without its peers, the voter still reports that term."""
+    shared = power_cut_cluster(world)
     cluster = shared.cluster
     terms = []
     for _ in range(3):
@@ -297,28 +296,28 @@ def vote_survives_power_cut(world):
         voter.start()
         poll(
             "the voter reports its term",
-            lambda v=voter: hasattr(everyone([v], lambda s: s.node.status())[0], "header"),
+            lambda v=voter: hasattr(call_all([v], lambda s: s.node.status())[0], "header"),
             15,
         )
         status = voter.node.status()
         require(status.header.term >= term, f"term {status.header.term} after a vote in term {term}")
         terms.append(term)
         cluster.heal()
-    cluster.state_hashes()
+    cluster.assert_same_state()
     return f"3 power cuts right after votes in terms {'/'.join(map(str, terms))}"
 
 
 @check("writes-survive-power-cut-of-all-nodes", limit_s=150)
 def writes_survive_power_cut_of_all_nodes(world):
     """After a power cut of all nodes under load, no acknowledged write is missing."""
-    shared = power_cuts(world)
+    shared = power_cut_cluster(world)
     cluster = shared.cluster
-    highest = total = 0
-    for turn in range(3):
-        writers = [Registrar(cluster.nodes[i:], "power", f"{turn}-{i}", pause_s=0) for i in range(3)]
+    max_revision = total = 0
+    for iteration in range(3):
+        writers = [Registrar(cluster.nodes[i:], "power", f"{iteration}-{i}", pause_s=0) for i in range(3)]
         for writer in writers:
             writer.start()
-        poll("load", lambda w=writers: sum(len(one.acknowledged) for one in w) >= 300, 30)
+        poll("load", lambda w=writers: sum(len(writer.acknowledged) for writer in w) >= 300, 30)
         for server in cluster:
             server.signal(9)
         for server in cluster:
@@ -327,34 +326,36 @@ def writes_survive_power_cut_of_all_nodes(world):
             shared.cut(server)
         for writer in writers:
             writer.stop()
-        highest = max(highest, *(writer.highest_revision for writer in writers))
+        max_revision = max(max_revision, *(writer.highest_revision for writer in writers))
         for server in cluster:
             server.start()
         cluster.wait_ready()
-        revision, records = listed(cluster.nodes[turn])
-        require(revision >= highest, f"revision {revision} after {highest} was seen")
+        revision, records = list_all(cluster.nodes[iteration])
+        require(revision >= max_revision, f"revision went back from {max_revision} to {revision}")
         for writer in writers:
-            writer.none_missing(records)
+            writer.assert_none_missing(records)
         total += sum(len(writer.acknowledged) for writer in writers)
-        cluster.state_hashes()
+        cluster.assert_same_state()
     world.forget("power")
     return f"3 cuts, {total} acknowledged, 0 missing"
 
 
 @check("revisions-survive-kill-of-all-nodes")
 def revisions_survive_kill_of_all_nodes(world):
-    """All nodes are killed 100 ms after the last write. Alone, each restarted node still has that revision."""
+    """All nodes are killed 100 ms after a write. Each must still have its revision when restarted without peers."""
     cluster = disk_cluster(world)
 
     def revision_of(server) -> int:
         try:
-            return listed(server.node, of("revisions"), stale())[0]
+            return list_all(server.node, select("revisions"), stale())[0]
         except grpc.RpcError as error:
             raise Failed(str(refusal_of(error))) from None
 
-    turns = 3
-    for turn in range(turns):
-        revision = register(cluster.nodes[turn], record("revisions", f"{turn}"), permanent=True).header.revision
+    iterations = 3
+    for iteration in range(iterations):
+        revision = register(
+            cluster.nodes[iteration], record("revisions", f"{iteration}"), permanent=True
+        ).header.revision
         poll("all nodes have the write", lambda r=revision: min(revision_of(server) for server in cluster) >= r, 10)
         time.sleep(0.1)  # a node may forget the commits of the last 50 ms
         for server in cluster:
@@ -363,67 +364,75 @@ def revisions_survive_kill_of_all_nodes(world):
             server.kill()
         for server in cluster:
             server.start()
-            (seen,) = poll(f"{server.name} answers", lambda s=server: [revision_of(s)], 15)
+            (seen,) = poll(f"{server.name} responds", lambda s=server: [revision_of(s)], 15)
             require(seen >= revision, f"{server.name} has revision {seen} instead of {revision}")
             server.kill()
         cluster.heal()
-    return f"{turns} times, revision {revision}"
+    return f"{iterations} times, revision {revision}"
 
 
 @check("writes-survive-delayed-sync-of-leader", limit_s=150)
 def writes_survive_delayed_sync_of_leader(world):
-    """The leader's syncs are delayed, while its followers acknowledge writes. It is killed and restarted within 100 ms.
-    No acknowledged write is lost, and all nodes have the same state."""
+    """The leader's fsyncs are delayed, so writes commit on the followers' disks alone. The leader is then killed and
+    restarted within 100 ms. No acknowledged write may be lost, and all nodes must end up with the same state."""
     cluster = disk_cluster(world)
     acknowledged: dict = {}
-    restarts, during = [], 0
-    for turn in range(3):
+    restarts, acked_during_delay = [], 0
+    for iteration in range(3):
         leader = cluster.leader()
-        register(leader.node, record("held", f"before-{turn}"), permanent=True)
-        tracer = hold_calls(world, leader, SYNCS, SYNC_HELD_S)
-        writers = [Registrar(cluster.nodes, "held", f"{turn}-{i}", pause_s=0) for i in range(4)]
+        register(leader.node, record("held", f"before-{iteration}"), permanent=True)
+        tracer = delay_syscalls(world, leader, SYNC_SYSCALLS, SYNC_DELAY_S)
+        writers = [Registrar(cluster.nodes, "held", f"{iteration}-{i}", pause_s=0) for i in range(4)]
         for writer in writers:
             writer.start()
-        held = time.monotonic()
-        while time.monotonic() < held + SYNC_HELD_S * 0.6 and leader.alive:
+        delayed_at = time.monotonic()
+        while time.monotonic() < delayed_at + SYNC_DELAY_S * 0.6 and leader.alive:
             time.sleep(0.01)
         leader.kill()
-        killed = time.monotonic()
+        killed_at = time.monotonic()
         leader.start()
-        restarts.append((time.monotonic() - killed) * 1000)
+        restarts.append((time.monotonic() - killed_at) * 1000)
         tracer.wait(10)
-        during += sum(1 for w in writers for moment in w.acknowledged_at if held < moment < killed)
-        poll("writes continue", lambda w=writers, k=killed: all(a.acknowledged_at and a.acknowledged_at[-1] > k + 1
-                                                            for a in w), 20)
+        acked_during_delay += sum(
+            1 for w in writers for timestamp in w.acknowledged_at if delayed_at < timestamp < killed_at
+        )
+        poll(
+            "writes continue",
+            lambda w=writers, k=killed_at: all(a.acknowledged_at and a.acknowledged_at[-1] > k + 1 for a in w),
+            20,
+        )
         for writer in writers:
             writer.stop()
             require(not writer.unexpected, f"unexpected errors: {writer.unexpected[:3]}")
             acknowledged.update(writer.acknowledged)
         cluster.wait_ready()
-        records = listed(leader.node, of("held"))[1]
-        for identity, revision in acknowledged.items():
-            seen = records.get(("default", "held", identity))
-            require(seen is not None, f"{identity}, acknowledged at revision {revision}, is missing")
-            equal(seen.mod_revision, revision, f"revision of {identity}")
-        cluster.same_lists()
-        cluster.state_hashes()
-    require(during > 0, "no write was acknowledged during the leader's delayed sync, so the check proves nothing")
-    require(max(restarts) <= RESTART_WITHIN_S * 1000, f"the leader was restarted after {max(restarts):.0f} ms")
+        records = list_all(leader.node, select("held"))[1]
+        for instance_id, revision in acknowledged.items():
+            seen = records.get(("default", "held", instance_id))
+            require(seen is not None, f"{instance_id}, acknowledged at revision {revision}, is missing")
+            equal(seen.mod_revision, revision, f"revision of {instance_id}")
+        cluster.assert_same_lists()
+        cluster.assert_same_state()
+    require(acked_during_delay > 0, "inconclusive: no write was acknowledged while the leader's fsync was delayed")
+    require(max(restarts) <= MAX_RESTART_DELAY_S * 1000, f"the leader was restarted after {max(restarts):.0f} ms")
     times = "/".join(f"{ms:.0f}" for ms in restarts)
-    return f"{during} acknowledged without the leader's disk, restarted after {times} ms, 0 of {len(acknowledged)} lost"
+    return (
+        f"{acked_during_delay} acknowledged without the leader's disk, "
+        f"restarted after {times} ms, 0 of {len(acknowledged)} lost"
+    )
 
 
-def hold_calls(world, server, calls: str, held_s: float, thread: str = ""):
-    """Delays these system calls of a process, or only those of its threads with this name. Returns the tracer after it
-    has attached itself."""
+def delay_syscalls(world, server, calls: str, delay_s: float, thread: str = ""):
+    """Uses strace to delay the given system calls in a server, or only in its threads named `thread`. Returns the
+    strace process once it has attached."""
     strace = shutil.which("strace")
     if not strace:
         raise Skipped("needs strace")
     tasks = [task for task in Path(f"/proc/{server.pid}/task").iterdir() if thread in ("", thread_name(task))]
     require(tasks, f"{server.name} has no thread {thread!r}")
-    traced = [word for task in tasks for word in ("-p", task.name)] if thread else ["-f", "-p", server.pid]
+    traced = [arg for task in tasks for arg in ("-p", task.name)] if thread else ["-f", "-p", server.pid]
     tracer = world.process("strace")
-    delay = f"inject={calls}:delay_enter={int(held_s * 1_000_000)}"
+    delay = f"inject={calls}:delay_enter={int(delay_s * 1_000_000)}"
     tracer.spawn([strace, "-o", "/dev/null", "-e", f"trace={calls}", "-e", delay, *traced])
 
     def attached():
@@ -440,7 +449,7 @@ def hold_calls(world, server, calls: str, held_s: float, thread: str = ""):
 
 
 def thread_name(task: Path) -> str | None:
-    """Returns a thread's name, or None if it has ended."""
+    """Returns a thread's name, or None if it has exited."""
     try:
         return (task / "comm").read_text().strip()
     except OSError:
@@ -448,7 +457,7 @@ def thread_name(task: Path) -> str | None:
 
 
 def tracer_of(task: Path) -> int | None:
-    """Returns the id of the process that traces a thread: 0 if there is none, None if the thread has ended."""
+    """Returns the id of the process that traces a thread: 0 if there is none, None if the thread has exited."""
     try:
         return int(re.search(r"^TracerPid:\s*(\d+)", (task / "status").read_text(), re.MULTILINE).group(1))
     except OSError:

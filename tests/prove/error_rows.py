@@ -1,6 +1,6 @@
-"""Provokes every documented error, and checks its code, reason, details and outcome.
+"""Triggers every documented error, and checks its code, reason, details and outcome.
 
-`PLANNED` contains the errors of calls that the API doesn't have yet.
+`PLANNED` lists the errors reserved for features that don't exist yet.
 """
 
 from __future__ import annotations
@@ -18,23 +18,23 @@ from google.rpc import status_pb2
 from .checks import Failed, Skipped, check, equal, poll, require
 from .client import (
     Refusal,
-    Watching,
+    WatchStream,
     batch,
-    everything,
+    duration,
+    expect_error,
     grant,
     key,
-    of,
     record,
     refusal_of,
     refusal_of_status,
-    refused,
     register,
-    span,
+    select,
+    select_all,
     stale,
 )
 from .stubs import pb
 
-TABLE = {
+REASONS_BY_CODE = {
     "UNAVAILABLE": ("NO_LEADER", "NO_QUORUM", "LEADER_CHANGED", "SHUTTING_DOWN", "NOT_READY", "TOO_STALE"),
     "INVALID_ARGUMENT": ("INVALID_FIELD",),
     "NOT_FOUND": ("INSTANCE_NOT_FOUND", "LEASE_NOT_FOUND", "MEMBER_NOT_FOUND"),
@@ -55,22 +55,22 @@ PLANNED = {
     "TOKEN_INVALID": "tokens",
     "NOT_ALLOWED": "tokens",
 }
-LEASES_MAX = 1_000_000
-ROWS: dict = {}
+MAX_LEASES = 1_000_000
+CASES: dict = {}
 
 
-def row(reason: str, outcome: str | None = None, limit_s: int = 60, logs: dict | None = None):
-    """Registers a function that provokes the error with this reason. It returns one or several errors. A failed write
-    must have this `outcome`. `logs` has the same meaning as in `check`."""
-    code = next(code for code, reasons in TABLE.items() if reason in reasons)
+def error_case(reason: str, outcome: str | None = None, limit_s: int = 60, logs: dict | None = None):
+    """Registers a function that triggers the error `reason` and returns it, or a list of such errors. If `outcome` is
+    given, each error must carry it. `logs` is passed on to `check`."""
+    code = next(code for code, reasons in REASONS_BY_CODE.items() if reason in reasons)
 
     def add(function):
-        ROWS[reason] = function
+        CASES[reason] = function
 
         @check(f"error-row-{reason}", limit_s, logs)
         def run(world):
-            answers = function(world)
-            for refusal in answers if isinstance(answers, list) else [answers]:
+            responses = function(world)
+            for refusal in responses if isinstance(responses, list) else [responses]:
                 check_details(refusal, code, reason)
                 if outcome is not None:
                     equal(refusal.outcome, outcome, f"outcome of {refusal}")
@@ -95,8 +95,8 @@ def check_details(refusal: Refusal, code: str, reason: str) -> None:
         require(refusal.resource, f"{refusal} has no ResourceInfo")
 
 
-def watch_refusal(node, request, within_s: float = 10.0) -> Refusal:
-    """Returns the error of a watch that must not start, from its status or from a CANCELED message."""
+def watch_error(node, request, within_s: float = 10.0) -> Refusal:
+    """Starts a watch that must be rejected. Returns the error from the call status or a CANCELED message."""
     call = node.registry.Watch(request, timeout=within_s)
     try:
         for message in call:
@@ -109,115 +109,113 @@ def watch_refusal(node, request, within_s: float = 10.0) -> Refusal:
     raise Failed("the watch started without an error")
 
 
-@row("INVALID_FIELD", outcome="not_applied")
+@error_case("INVALID_FIELD", outcome="not_applied")
 def _invalid(world):
     bad = record("-bad-", "x", address="no spaces here", ports=[pb.Port(number=0)])
-    refusal = refused(lambda: register(world.healthy().nodes[1], bad), "INVALID_ARGUMENT", "INVALID_FIELD")
-    wanted = {"instance.key.service", "instance.address", "instance.ports[0].number"}
-    require(wanted <= set(refusal.fields), f"{refusal.fields} doesn't contain all of {wanted}")
+    refusal = expect_error(lambda: register(world.healthy().nodes[1], bad), "INVALID_ARGUMENT", "INVALID_FIELD")
+    expected = {"instance.key.service", "instance.address", "instance.ports[0].number"}
+    require(expected <= set(refusal.fields), f"{refusal.fields} doesn't contain all of {expected}")
     return refusal
 
 
-@row("INSTANCE_NOT_FOUND")
+@error_case("INSTANCE_NOT_FOUND")
 def _no_instance(world):
     node = world.healthy().nodes[2]
     k = key("absent", "x")
-    update = refused(
+    update = expect_error(
         lambda: node.registry.Update(pb.UpdateRequest(key=k, weight=1)),
         "NOT_FOUND",
         "INSTANCE_NOT_FOUND",
         outcome="not_applied",
     )
-    return [update, refused(lambda: node.registry.Get(pb.GetRequest(key=k)), "NOT_FOUND", "INSTANCE_NOT_FOUND")]
+    return [update, expect_error(lambda: node.registry.Get(pb.GetRequest(key=k)), "NOT_FOUND", "INSTANCE_NOT_FOUND")]
 
 
-@row("LEASE_NOT_FOUND")
+@error_case("LEASE_NOT_FOUND")
 def _no_lease(world):
     node = world.healthy().nodes[1]
     request = pb.GetLeaseRequest(lease_id=987_654)
-    get = refused(lambda: node.leases.GetLease(request), "NOT_FOUND", "LEASE_NOT_FOUND")
-    held = refused(
+    get_error = expect_error(lambda: node.leases.GetLease(request), "NOT_FOUND", "LEASE_NOT_FOUND")
+    register_error = expect_error(
         lambda: register(node, record("no-lease", "x"), lease=987_654),
         "NOT_FOUND",
         "LEASE_NOT_FOUND",
         outcome="not_applied",
     )
-    return [get, held]
+    return [get_error, register_error]
 
 
-@row("LEASE_EXISTS", outcome="not_applied")
+@error_case("LEASE_EXISTS", outcome="not_applied")
 def _lease_exists(world):
     n1, n2, _ = world.healthy().nodes
-    own = (1 << 62) + 1 + world.rng.randrange(1 << 40)
-    grant(n1, 30, own)
-    return refused(lambda: grant(n2, 31, own), "ALREADY_EXISTS", "LEASE_EXISTS")
+    chosen_id = (1 << 62) + 1 + world.rng.randrange(1 << 40)
+    grant(n1, 30, chosen_id)
+    return expect_error(lambda: grant(n2, 31, chosen_id), "ALREADY_EXISTS", "LEASE_EXISTS")
 
 
-@row("REVISION_MISMATCH", outcome="not_applied")
+@error_case("REVISION_MISMATCH", outcome="not_applied")
 def _mismatch(world):
     n1, n2, _ = world.healthy().nodes
-    made = register(n1, record("mismatch", "x"), permanent=True).instance
-    refusal = refused(
-        lambda: register(n2, record("mismatch", "x", weight=1), permanent=True, expected=made.mod_revision + 999),
+    created = register(n1, record("mismatch", "x"), permanent=True).instance
+    refusal = expect_error(
+        lambda: register(n2, record("mismatch", "x", weight=1), permanent=True, expected=created.mod_revision + 999),
         "ABORTED",
         "REVISION_MISMATCH",
     )
-    equal(refusal.metadata.get("revision"), str(made.mod_revision), "the current revision")
+    equal(refusal.metadata.get("revision"), str(created.mod_revision), "the current revision")
     return refusal
 
 
-@row("FENCED", outcome="not_applied")
+@error_case("FENCED", outcome="not_applied")
 def _fenced(world):
     n1, n2, _ = world.healthy().nodes
     register(n1, record("fence-row", "x", incarnation=9))
     k = key("fence-row", "x")
-    return refused(
+    return expect_error(
         lambda: n2.registry.Deregister(pb.DeregisterRequest(key=k, incarnation=8)), "FAILED_PRECONDITION", "FENCED"
     )
 
 
-@row("REVISION_IN_FUTURE")
+@error_case("REVISION_IN_FUTURE")
 def _future(world):
     node = world.healthy().nodes[1]
-    page = node.registry.List(pb.ListRequest(selector=of("none")))
+    page = node.registry.List(pb.ListRequest(selector=select("none")))
     after = pb.Position(cluster_id=page.position.cluster_id, revision=page.position.revision + 1_000_000)
-    return watch_refusal(node, pb.WatchRequest(selector=of("none"), after=after))
+    return watch_error(node, pb.WatchRequest(selector=select("none"), after=after))
 
 
-@row("PAGE_EXPIRED")
+@error_case("PAGE_EXPIRED")
 def _page_expired(world):
     node = world.healthy().nodes[0]
     batch(node, [record("pinned", "a"), record("pinned", "b")])
-    request = pb.ListRequest(selector=of("pinned"), page_size=1)
+    request = pb.ListRequest(selector=select("pinned"), page_size=1)
     first = node.registry.List(request).next_page_token
-    for number in range(70):  # a node keeps 64 versions
+    for number in range(70):  # a node pins at most 64 revisions
         register(node, record("pinned", "a", metadata={"n": str(number)}), permanent=True)
         node.registry.List(request)
     request.page_token = first
-    return refused(lambda: node.registry.List(request), "ABORTED", "PAGE_EXPIRED")
+    return expect_error(lambda: node.registry.List(request), "ABORTED", "PAGE_EXPIRED")
 
 
-@row("TOO_MANY_INSTANCES", outcome="not_applied")
+@error_case("TOO_MANY_INSTANCES", outcome="not_applied")
 def _too_many_instances(world):
     node = world.healthy().nodes[1]
     lease = grant(node, 60).lease.lease_id
     for part in range(10):
         batch(node, [record("many", f"{part}-{i}") for i in range(1000)], lease=lease)
     try:
-        return refused(
+        return expect_error(
             lambda: register(node, record("many", "one-more"), lease=lease), "RESOURCE_EXHAUSTED", "TOO_MANY_INSTANCES"
         )
     finally:
         node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=lease))
 
 
-@row("TOO_MANY_WATCHES")
+@error_case("TOO_MANY_WATCHES")
 def _too_many_watches(world):
     node = world.healthy().nodes[2]
     creates = [
-        pb.WatchManyRequest(
-            create=pb.CreateWatch(watch_id=i, watch=pb.WatchRequest(selector=of("none"), now=True))
-        )
+        pb.WatchManyRequest(create=pb.CreateWatch(watch_id=i, watch=pb.WatchRequest(selector=select("none"), now=True)))
         for i in range(1, 1002)
     ]
     call = node.registry.WatchMany(iter(creates), timeout=20)
@@ -233,36 +231,36 @@ def _too_many_watches(world):
     raise Failed("1,001 watches on one stream were accepted")
 
 
-@row("NOT_READY")
+@error_case("NOT_READY")
 def _not_ready(world):
     cluster = world.cluster("alone")
     server = cluster["n1"].start()
 
-    def answered():
+    def list_error():
         try:
-            server.node.registry.List(pb.ListRequest(selector=everything()), timeout=2)
+            server.node.registry.List(pb.ListRequest(selector=select_all()), timeout=2)
         except grpc.RpcError as error:
             refusal = refusal_of(error)
             return refusal if refusal.reason else None
         raise Failed("a node without a cluster returned a list")
 
     try:
-        return poll("a node that waits for its peers returns an error", answered, 15)
+        return poll("a node that waits for its peers returns an error", list_error, 15)
     finally:
         cluster.close()
 
 
-def rows_cluster(world):
-    """Returns the cluster whose nodes these functions pause and stop."""
+def error_cluster(world):
+    """Heals and returns the cluster shared by the error cases that pause or stop nodes."""
     cluster = world.shared("rows", lambda: world.cluster("rows").start())
     cluster.heal()
     return cluster
 
 
-@row("NO_LEADER")
+@error_case("NO_LEADER")
 def _no_leader(world):
     """A minority returns NO_LEADER or NO_QUORUM, depending on when the node last heard from a leader."""
-    cluster = rows_cluster(world)
+    cluster = error_cluster(world)
     leader = cluster.leader()
     survivor, other = cluster.others(leader.name)
     leader.pause()
@@ -270,7 +268,7 @@ def _no_leader(world):
     try:
 
         def returns_no_leader():
-            refusal = refused(
+            refusal = expect_error(
                 lambda: register(survivor.node, record("minority", "x")), "UNAVAILABLE", "NO_LEADER", "NO_QUORUM"
             )
             equal(refusal.outcome, "not_applied", f"outcome of {refusal}")
@@ -282,9 +280,9 @@ def _no_leader(world):
         cluster.heal()
 
 
-@row("NO_QUORUM", outcome="not_applied")
+@error_case("NO_QUORUM", outcome="not_applied")
 def _no_quorum(world):
-    cluster = rows_cluster(world)
+    cluster = error_cluster(world)
     leader = cluster.leader()
     for server in cluster.others(leader.name):
         server.pause()
@@ -304,28 +302,28 @@ def _no_quorum(world):
         cluster.heal()
 
 
-@row("TOO_STALE")
+@error_case("TOO_STALE")
 def _too_stale(world):
-    cluster = rows_cluster(world)
+    cluster = error_cluster(world)
     leader = cluster.leader()
     survivor, other = cluster.others(leader.name)
     leader.pause()
     other.pause()
     try:
         time.sleep(0.5)  # the data must be older than max_age
-        request = pb.ListRequest(selector=everything(), read=stale(0.3))
-        return refused(lambda: survivor.node.registry.List(request), "UNAVAILABLE", "TOO_STALE")
+        request = pb.ListRequest(selector=select_all(), read=stale(0.3))
+        return expect_error(lambda: survivor.node.registry.List(request), "UNAVAILABLE", "TOO_STALE")
     finally:
         cluster.heal()
 
 
-@row("OUTCOME_UNKNOWN", outcome="unknown")
+@error_case("OUTCOME_UNKNOWN", outcome="unknown")
 def _outcome_unknown(world):
-    """The caller's deadline passes after the write was appended, but before it is committed. Only the server knows the
-    deadline. Otherwise, the client would return its own error."""
+    """The deadline passes after the write is appended but before it commits. Uses curl so that only the server enforces
+    the deadline; a gRPC client would time out first and hide the server's error."""
     if not shutil.which("curl"):
         raise Skipped("needs curl, which can send grpc-timeout without its own deadline")
-    cluster = rows_cluster(world)
+    cluster = error_cluster(world)
     leader = cluster.leader()
     for server in cluster.others(leader.name):
         server.pause()
@@ -344,27 +342,27 @@ def curl_call(server, method: str, message: bytes, timeout: str) -> Refusal:
     for header in headers:
         command += ["-H", header]
     command += ["--data-binary", "@-", f"http://{server.client_address}{method}"]
-    done = subprocess.run(command, input=frame, capture_output=True, timeout=15, check=False)
+    result = subprocess.run(command, input=frame, capture_output=True, timeout=15, check=False)
     fields = {}
-    for line in done.stdout.decode(errors="replace").splitlines():
+    for line in result.stdout.decode(errors="replace").splitlines():
         name, colon, value = line.partition(":")
         if colon:
             fields[name.strip().lower()] = value.strip()
-    require("grpc-status" in fields, f"no grpc-status: {fields} {done.stderr.decode()!r}")
+    require("grpc-status" in fields, f"no grpc-status: {fields} {result.stderr.decode()!r}")
     encoded = fields.get("grpc-status-details-bin", "")
     status = status_pb2.Status.FromString(base64.b64decode(encoded + "=" * (-len(encoded) % 4)))
     code = next(c.name for c in grpc.StatusCode if c.value[0] == int(fields["grpc-status"]))
     return refusal_of_status(status, code)
 
 
-@row("LEADER_CHANGED", outcome="unknown", limit_s=90)
+@error_case("LEADER_CHANGED", outcome="unknown", limit_s=90)
 def _leader_changed(world):
     """A follower has forwarded a write, but the leader crashes before it responds: it is paused when the write arrives,
     and then killed."""
-    cluster = rows_cluster(world)
+    cluster = error_cluster(world)
     leader = cluster.leader()
     follower = cluster.others(leader.name)[0]
-    # This opens the connection to the leader.
+    # Open the forwarding stream to the leader.
     register(follower.node, record("changing", "before"), permanent=True)
     leader.pause()
     request = pb.RegisterRequest(instance=record("changing", "in-flight"), permanent=True)
@@ -380,10 +378,10 @@ def _leader_changed(world):
         cluster.heal()
 
 
-@row("OVERLOADED", outcome="not_applied", limit_s=90)
+@error_case("OVERLOADED", outcome="not_applied", limit_s=90)
 def _overloaded(world):
-    """More concurrent writes than a node accepts, while no quorum can commit them."""
-    cluster = rows_cluster(world)
+    """Sends more concurrent writes than a node can queue, while there is no quorum to commit them."""
+    cluster = error_cluster(world)
     leader = cluster.leader()
     for server in cluster.others(leader.name):
         server.pause()
@@ -404,48 +402,48 @@ def _overloaded(world):
         cluster.heal()
 
 
-@row("TOO_MANY_LEASES", outcome="not_applied", limit_s=240)
+@error_case("TOO_MANY_LEASES", outcome="not_applied", limit_s=240)
 def _too_many_leases(world):
-    """A load generator grants the maximum number of leases. Another lease is rejected, with and without an instance."""
+    """Grants the maximum number of leases with a load generator. Further leases, shared or dedicated, are rejected."""
     if shutil.which("h2load") is None:
         raise Skipped("needs h2load to grant a million leases")
     cluster = world.cluster("leases").start()
     try:
         leader = cluster.leader()
-        message = pb.GrantLeaseRequest(ttl=span(24 * 3600)).SerializeToString()
+        message = pb.GrantLeaseRequest(ttl=duration(24 * 3600)).SerializeToString()
         body = world.folder("leases-body") / "grant"
         body.write_bytes(b"\0" + len(message).to_bytes(4, "big") + message)
-        load = ["h2load", "-n", str(LEASES_MAX), "-c", "8", "-m", "200", "-d", str(body)]
+        load = ["h2load", "-n", str(MAX_LEASES), "-c", "8", "-m", "200", "-d", str(body)]
         headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
         url = f"http://{leader.client_address}/roster.v1.Leases/GrantLease"
         subprocess.run([*load, *headers, url], check=True, capture_output=True, timeout=200)
-        # This also grants the leases for which the load generator received no response.
+        # Top up to the limit, in case some of the load generator's requests didn't go through.
         for _ in range(10_000):
             try:
                 grant(leader.node, 24 * 3600)
             except grpc.RpcError as error:
-                alone = refusal_of(error)
+                grant_error = refusal_of(error)
                 break
         else:
-            raise Failed("ten thousand more leases were granted")
-        with_instance = refused(
+            raise Failed("the lease limit was still not reached after 10,000 more grants")
+        register_error = expect_error(
             lambda: register(cluster.nodes[0], record("one-more", "x"), ttl=30), "RESOURCE_EXHAUSTED", "TOO_MANY_LEASES"
         )
         register(cluster.nodes[1], record("one-more", "permanent"), permanent=True)
-        return [alone, with_instance]
+        return [grant_error, register_error]
     finally:
         cluster.close()
 
 
-@row(
+@error_case(
     "DISK_FULL",
     outcome="not_applied",
     limit_s=90,
     logs={"low disk space: delete files": "the check fills the disks"},
 )
 def _disk_full(world):
-    """Data directories with hardly any space. Writes that add data are rejected, but those that remove data are
-    accepted. When there is space again, all writes are accepted."""
+    """On nearly full disks, writes that add data are rejected but removals succeed. All writes succeed again once space
+    is available."""
     if os.geteuid() != 0:
         raise Skipped("mounting a small file system needs root")
     cluster = world.cluster("full")
@@ -458,30 +456,30 @@ def _disk_full(world):
                 raise Skipped("tmpfs can't be mounted here")
             mounted.append(str(server.data))
         cluster.start()
-        answers = []
+        responses = []
 
         def rejected():
             try:
                 register(cluster.nodes[0], record("full", "x"), permanent=True)
             except grpc.RpcError as error:
-                answers.append(refusal_of(error))
-            return answers
+                responses.append(refusal_of(error))
+            return responses
 
         poll("a registration is rejected", rejected, 10)
-        gone = cluster.nodes[1].registry.Deregister(pb.DeregisterRequest(key=key("full", "x")), timeout=5)
-        require(gone.header.revision >= 0, "a Deregister failed on a full disk")
-        for folder in mounted:
-            subprocess.run(["mount", "-o", "remount,size=400m", folder], check=True, capture_output=True)
+        response = cluster.nodes[1].registry.Deregister(pb.DeregisterRequest(key=key("full", "x")), timeout=5)
+        require(response.header.revision >= 0, "a Deregister failed on a full disk")
+        for mountpoint in mounted:
+            subprocess.run(["mount", "-o", "remount,size=400m", mountpoint], check=True, capture_output=True)
         poll("registrations are accepted again", lambda: accepts(cluster.nodes[2], record("full", "y")), 10)
-        return answers
+        return responses
     finally:
         cluster.close()
-        for folder in mounted:
-            subprocess.run(["umount", folder], check=True, capture_output=True)
+        for mountpoint in mounted:
+            subprocess.run(["umount", mountpoint], check=True, capture_output=True)
 
 
 def accepts(node, instance) -> bool:
-    """Returns whether a registration succeeds."""
+    """Returns True if a registration succeeds."""
     try:
         register(node, instance, permanent=True)
     except grpc.RpcError:
@@ -489,15 +487,15 @@ def accepts(node, instance) -> bool:
     return True
 
 
-@row("SHUTTING_DOWN")
+@error_case("SHUTTING_DOWN")
 def _shutting_down(world):
-    cluster = rows_cluster(world)
+    cluster = error_cluster(world)
     server = cluster.follower()
-    with Watching(server.node, everything(), snapshot=True) as watching:
-        watching.next()
+    with WatchStream(server.node, select_all(), snapshot=True) as stream:
+        stream.next()
         server.signal(signal.SIGTERM)
         try:
-            message = watching.until(lambda m: m.kind == pb.WatchResponse.CANCELED, 12)
+            message = stream.until(lambda m: m.kind == pb.WatchResponse.CANCELED, 12)
             return refusal_of_status(message.status)
         except grpc.RpcError as error:
             return refusal_of(error)
@@ -508,9 +506,9 @@ def _shutting_down(world):
 
 @check("error-table-is-complete")
 def error_table_is_complete(world):
-    """Every documented error is either provoked here or planned."""
-    reasons = {reason for row_reasons in TABLE.values() for reason in row_reasons}
-    accounted_for = ROWS.keys() | PLANNED.keys()
-    equal(sorted(reasons ^ accounted_for), [], "errors without a function, or functions without an error")
-    later = ", ".join(sorted(PLANNED))
-    return f"{len(ROWS)} of {len(reasons)} provoked; planned: {later}"
+    """Every documented error is either triggered here or planned."""
+    reasons = {reason for code_reasons in REASONS_BY_CODE.values() for reason in code_reasons}
+    accounted_for = CASES.keys() | PLANNED.keys()
+    equal(sorted(reasons ^ accounted_for), [], "mismatches between documented and tested errors")
+    planned = ", ".join(sorted(PLANNED))
+    return f"{len(CASES)} of {len(reasons)} triggered; planned: {planned}"

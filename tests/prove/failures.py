@@ -12,32 +12,32 @@ import grpc
 from .checks import check, equal, poll, require
 from .client import (
     Refusal,
-    Watching,
+    WatchStream,
     batch,
+    duration,
     key,
-    listed,
-    of,
+    list_all,
     record,
     refusal_of,
     refusal_of_status,
     register,
-    span,
+    select,
     stale,
 )
-from .cluster import everyone, is_unavailable
-from .load import Keeper, Registrar, many_registers
+from .cluster import call_all, is_unavailable
+from .load import LeaseRenewer, Registrar, register_many
 from .stubs import pb
 from .view import Watcher
 
-# The maximum time without a write after the loss of a leader. On an idle machine, it should be 650 ms.
-GAP_MAX_MS = 3000
-WITHOUT_QUORUM_S = 5.0
-# The margin that a busy machine may add to a time limit.
+# The longest acceptable write outage after a leader failure. About 650 ms is typical on an idle machine.
+MAX_GAP_MS = 3000
+NO_QUORUM_TIMEOUT_S = 5.0
+# Slack added to time limits to allow for a busy machine.
 SLACK_S = 0.5
 
 
 class WatchedCluster:
-    """The cluster for the faults, with a watcher at each node."""
+    """The cluster used for fault injection, with a watcher on each node."""
 
     def __init__(self, world):
         self.cluster = world.cluster("trouble", proxied=True).start()
@@ -46,11 +46,11 @@ class WatchedCluster:
             watcher.start()
         self.compared = 0
 
-    def compare(self) -> int:
+    def verify_watchers(self) -> int:
         """Verifies that every watcher's view equals a list from another node at the same revision."""
         nodes = self.cluster.nodes
         for index, watcher in enumerate(self.watchers):
-            revision = watcher.equals_list(nodes[(index + 1) % len(nodes)])
+            revision = watcher.assert_matches_list(nodes[(index + 1) % len(nodes)])
             self.compared += 1
         return revision
 
@@ -61,8 +61,8 @@ class WatchedCluster:
         self.cluster.close()
 
 
-def trouble(world) -> WatchedCluster:
-    """Returns the cluster that all checks here share, after healing it."""
+def fault_cluster(world) -> WatchedCluster:
+    """Heals and returns the cluster shared by the fault injection checks."""
     shared = world.shared("trouble", lambda: WatchedCluster(world))
     shared.cluster.heal()
     return shared
@@ -71,121 +71,123 @@ def trouble(world) -> WatchedCluster:
 @check("writes-survive-kill-of-leader")
 def writes_survive_kill_of_leader(world):
     """The leader is killed while four clients register instances. No acknowledged write is missing."""
-    shared = trouble(world)
+    shared = fault_cluster(world)
     cluster = shared.cluster
     leader = cluster.leader()
     writers = [Registrar(cluster.nodes[i % 3 :] + cluster.nodes[: i % 3], "k1", f"w{i}") for i in range(4)]
     for writer in writers:
         writer.start()
     poll("writes continue", lambda: min(len(w.acknowledged) for w in writers) >= 50, 20)
-    killed = time.monotonic()
+    killed_at = time.monotonic()
     leader.kill()
     survivors = [server.name for server in cluster.others(leader.name)]
     for writer in writers:
-        poll("a write after the kill", lambda w=writer: w.acknowledged_at[-1] > killed + 1.0, 20)
-    back = min(moment for w in writers for moment in w.acknowledged_at if moment > killed + 0.02)
+        poll("a write after the kill", lambda w=writer: w.acknowledged_at[-1] > killed_at + 1.0, 20)
+    recovered_at = min(timestamp for w in writers for timestamp in w.acknowledged_at if timestamp > killed_at + 0.02)
     for writer in writers:
         writer.stop()
-    gap = everyone_gap(writers)
-    records = listed(cluster[survivors[0]].node)[1]
+    gap = write_gap_ms(writers)
+    records = list_all(cluster[survivors[0]].node)[1]
     for writer in writers:
-        writer.none_missing(records)
+        writer.assert_none_missing(records)
     leader.start()
     cluster.wait_ready()
-    equal(listed(leader.node)[1], records, "the list of the restarted node")
-    cluster.state_hashes()
-    shared.compare()
+    equal(list_all(leader.node)[1], records, "the list of the restarted node")
+    cluster.assert_same_state()
+    shared.verify_watchers()
     total = sum(len(w.acknowledged) for w in writers)
-    require(gap < GAP_MAX_MS, f"no write for {gap:.0f} ms")
-    return f"gap {gap:.0f} ms (first after {(back - killed) * 1000:.0f} ms), {total} acknowledged, 0 missing"
+    require(gap < MAX_GAP_MS, f"no write for {gap:.0f} ms")
+    return f"gap {gap:.0f} ms (first after {(recovered_at - killed_at) * 1000:.0f} ms), {total} acknowledged, 0 missing"
 
 
-def everyone_gap(writers) -> float:
-    """Returns the longest time without an acknowledgement for any of the writers, in milliseconds."""
-    moments = sorted(moment for writer in writers for moment in writer.acknowledged_at)
-    return max((b - a) * 1000 for a, b in zip(moments, moments[1:]))
+def write_gap_ms(writers) -> float:
+    """Returns the longest period in which no writer received an acknowledgement, in milliseconds."""
+    timestamps = sorted(timestamp for writer in writers for timestamp in writer.acknowledged_at)
+    return max((b - a) * 1000 for a, b in zip(timestamps, timestamps[1:]))
 
 
 @check("leases-survive-kill-of-leader")
 def leases_survive_kill_of_leader(world):
     """The leader is killed while leases with a TTL of 4 s are renewed through all nodes. No lease is lost."""
-    shared = trouble(world)
+    shared = fault_cluster(world)
     cluster = shared.cluster
     leader = cluster.leader()
-    answers = many_registers(cluster.nodes[0], [record("k2", f"{i}") for i in range(300)], ttl=4.0)
-    leases = [answer.instance.lease_id for answer in answers]
+    responses = register_many(cluster.nodes[0], [record("k2", f"{i}") for i in range(300)], ttl=4.0)
+    leases = [response.instance.lease_id for response in responses]
     order = [leader.node] + [server.node for server in cluster.others(leader.name)]
-    keepers = [
-        Keeper(order[i:] + order[:i], leases[i * 100 : (i + 1) * 100], 4.0, every_s=0.1) for i in range(3)
+    renewers = [
+        LeaseRenewer(order[i:] + order[:i], leases[i * 100 : (i + 1) * 100], 4.0, every_s=0.1) for i in range(3)
     ]
-    for keeper in keepers:
-        keeper.start()
-    poll("renewals continue", lambda: min(len(k.acknowledged_at) for k in keepers) >= 5, 10)
+    for renewer in renewers:
+        renewer.start()
+    poll("renewals continue", lambda: min(len(k.acknowledged_at) for k in renewers) >= 5, 10)
     leader.kill()
-    killed = time.monotonic()
-    for keeper in keepers:
-        poll("a renewal after the kill", lambda k=keeper: k.acknowledged_at[-1] > killed + 5.0, 20)
-    for keeper in keepers:
-        keeper.stop()
-        keeper.none_lost()
+    killed_at = time.monotonic()
+    for renewer in renewers:
+        poll("a renewal after the kill", lambda k=renewer: k.acknowledged_at[-1] > killed_at + 5.0, 20)
+    for renewer in renewers:
+        renewer.stop()
+        renewer.assert_none_lost()
     survivor = cluster.others(leader.name)[0].node
-    equal(len(listed(survivor, of("k2"))[1]), 300, "instances listed")
-    gap = max(keeper.gap_ms() for keeper in keepers)
+    equal(len(list_all(survivor, select("k2"))[1]), 300, "instances listed")
+    gap = max(renewer.gap_ms() for renewer in renewers)
     for lease in leases:
         survivor.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=lease))
     leader.start()
     cluster.wait_ready()
-    shared.compare()
-    require(gap < GAP_MAX_MS, f"no renewal for {gap:.0f} ms")
-    gaps = "/".join(f"{keeper.gap_ms():.0f}" for keeper in keepers)
-    return f"gaps {gaps} ms (client at the leader first), 300 leases, 0 lost"
+    shared.verify_watchers()
+    require(gap < MAX_GAP_MS, f"no renewal for {gap:.0f} ms")
+    gaps = "/".join(f"{renewer.gap_ms():.0f}" for renewer in renewers)
+    return f"gaps {gaps} ms (the first is the leader's client), 300 leases, 0 lost"
 
 
 @check("minority-returns-errors-and-ends-no-lease", limit_s=150)
 def minority_returns_errors_and_ends_no_lease(world):
     """Two of three nodes are killed. The remaining one returns errors within 5 s, serves stale reads with their age,
-    and ends no lease. When the others are restarted, the cluster recovers."""
-    shared = trouble(world)
+    and expires no leases. When the others are restarted, the cluster recovers."""
+    shared = fault_cluster(world)
     cluster = shared.cluster
     leader = cluster.leader()
-    survivor = leader  # the harder case, because it believes that it still leads
-    held = register(survivor.node, record("k3", "leased"), ttl=3.0)
-    registered = time.monotonic()
+    survivor = leader  # the harder case, because it still believes it is the leader
+    registration = register(survivor.node, record("k3", "leased"), ttl=3.0)
+    registered_at = time.monotonic()
     stopped = cluster.others(leader.name)
     for server in stopped:
         server.kill()
     calls = {
         # This write may still take effect if it was proposed before the loss was detected, so it has its own service.
         "register": lambda: register(survivor.node, record("k3-late", "x"), timeout=10),
-        "list": lambda: survivor.node.registry.List(pb.ListRequest(selector=of("k3")), timeout=10),
+        "list": lambda: survivor.node.registry.List(pb.ListRequest(selector=select("k3")), timeout=10),
         "get": lambda: survivor.node.registry.Get(pb.GetRequest(key=key("k3", "leased")), timeout=10),
-        "grant": lambda: survivor.node.leases.GrantLease(pb.GrantLeaseRequest(ttl=span(5)), timeout=10),
+        "grant": lambda: survivor.node.leases.GrantLease(pb.GrantLeaseRequest(ttl=duration(5)), timeout=10),
     }
 
-    def timed_error(what: str) -> tuple:
-        begun = time.monotonic()
+    def timed_error(call_name: str) -> tuple:
+        started_at = time.monotonic()
         try:
-            answer = calls[what]()
+            response = calls[call_name]()
         except grpc.RpcError as error:
-            answer = refusal_of(error)
-        return answer, time.monotonic() - begun
+            response = refusal_of(error)
+        return response, time.monotonic() - started_at
 
     slowest = 0.0
-    for what, (answer, took) in zip(calls, everyone(calls, timed_error)):
-        slowest = max(slowest, took)
-        require(is_unavailable(answer, "NO_QUORUM", "NO_LEADER"), f"{what} without a quorum: {str(answer)[:200]}")
-        require(took < WITHOUT_QUORUM_S + SLACK_S, f"{what} took {took:.1f} s to fail")
+    for call_name, (response, elapsed) in zip(calls, call_all(calls, timed_error)):
+        slowest = max(slowest, elapsed)
+        require(
+            is_unavailable(response, "NO_QUORUM", "NO_LEADER"), f"{call_name} without a quorum: {str(response)[:200]}"
+        )
+        require(elapsed < NO_QUORUM_TIMEOUT_S + SLACK_S, f"{call_name} took {elapsed:.1f} s to fail")
 
     def still_leased():
-        answer = survivor.node.registry.List(pb.ListRequest(selector=of("k3"), read=stale()))
-        require(answer.header.stale, "a stale response isn't marked as stale")
-        present = [i.key.id for i in answer.instances]
+        response = survivor.node.registry.List(pb.ListRequest(selector=select("k3"), read=stale()))
+        require(response.header.stale, "a stale response isn't marked as stale")
+        present = [i.key.id for i in response.instances]
         require("leased" in present, "a lease ended without a quorum")
-        return answer if time.monotonic() > registered + 9.0 else None  # three TTLs
+        return response if time.monotonic() > registered_at + 9.0 else None  # three TTLs
 
-    answer = poll("three TTLs pass", still_leased, 20)
-    age = answer.header.age.ToMilliseconds() / 1000
-    require(answer.header.HasField("age") and age > 5.0, f"age {age:.1f} s after about 9 s without a quorum")
+    response = poll("three TTLs pass", still_leased, 20)
+    age = response.header.age.ToMilliseconds() / 1000
+    require(response.header.HasField("age") and age > 5.0, f"age {age:.1f} s after about 9 s without a quorum")
     status = survivor.node.status()
     require(not status.lease_clock_running, "the status shows a running lease clock")
     cli = world.process("stale-list")
@@ -194,76 +196,85 @@ def minority_returns_errors_and_ends_no_lease(world):
     require("leased" in cli.output(), "`roster list --stale` doesn't show the instance")
     for server in stopped:
         server.start()
-    begun = time.monotonic()
-    ready = cluster.wait_ready()
-    instance_there = "leased" in [name[2] for name in listed(survivor.node, of("k3"))[1]]
-    again = poll("the lease ends once there is a quorum", lambda: not listed(survivor.node, of("k3"))[1], 10)
-    require(again, "the lease did not end")
-    ended = time.monotonic() - begun
-    require(ended <= 3.0 + 1.0 + ready + 2.0, f"the lease ended {ended:.1f} s after the nodes were restarted")
-    renewal = survivor.node.leases.Renew(pb.RenewRequest(lease_ids=[held.instance.lease_id]))
+    started_at = time.monotonic()
+    recovery_s = cluster.wait_ready()
+    still_listed = "leased" in [name[2] for name in list_all(survivor.node, select("k3"))[1]]
+    expired = poll("the lease ends once there is a quorum", lambda: not list_all(survivor.node, select("k3"))[1], 10)
+    require(expired, "the lease did not end")
+    ended_after_s = time.monotonic() - started_at
+    require(
+        ended_after_s <= 3.0 + 1.0 + recovery_s + 2.0,
+        f"the lease ended {ended_after_s:.1f} s after the nodes were restarted",
+    )
+    renewal = survivor.node.leases.Renew(pb.RenewRequest(lease_ids=[registration.instance.lease_id]))
     equal(renewal.results[0].outcome, pb.RenewResult.NOT_FOUND, "renewal of the ended lease")
     register(survivor.node, record("k3", "after"), permanent=True)
-    shared.compare()
-    there = "still there" if instance_there else "ended during the recovery"
-    return f"errors after at most {slowest:.2f} s, stale age {age:.1f} s, recovered after {ready:.2f} s, lease {there}"
-
-
-def isolate(world, choose):
-    """Isolates a node from its peers, and checks the results of its watches, renewals, reads and writes."""
-    shared = trouble(world)
-    cluster = shared.cluster
-    isolated = choose(cluster)
-    others = [server.node for server in cluster.others(isolated.name)]
-    answers = many_registers(isolated.node, [record("k4", f"{i}") for i in range(20)], ttl=5.0)
-    keeper = Keeper([isolated.node, *others], [a.instance.lease_id for a in answers], 5.0, every_s=0.5)
-    keeper.start()
-    poll("renewals through the node", lambda: len(keeper.acknowledged_at) >= 3, 10)
-    with Watching(isolated.node, of("k4"), snapshot=True) as watching:
-        watching.next()
-        cut = time.monotonic()
-        cluster.links.cut_off(isolated.name, [server.name for server in cluster.others(isolated.name)])
-        refusal = end_of_watch(watching)
-        ended = time.monotonic() - cut
-    require(is_unavailable(refusal, "NO_QUORUM", "NO_LEADER"), f"the watch ended with {refusal}")
-    require(ended <= 12.0, f"the watch ended after {ended:.1f} s")
-    require(len(keeper.switches) + len(keeper.unconfirmed) > 0, "the keep-alive client received no error")
-    require(keeper.unconfirmed, f"no UNCONFIRMED; instead {keeper.switches[:2]}")
-    sent, answered, node = keeper.unconfirmed[0]
-    equal(node, isolated.name, "the node that returned UNCONFIRMED")
-    unconfirmed = answered - sent
-    renewal = isolated.node.leases.Renew(pb.RenewRequest(lease_ids=[answers[0].instance.lease_id]))
-    equal(renewal.results[0].outcome, pb.RenewResult.UNCONFIRMED, "a renewal at the isolated node")
-    require(renewal.header.stale, "an unconfirmed renewal isn't marked as stale")
-    require(unconfirmed <= 1.25 + SLACK_S, f"UNCONFIRMED took {unconfirmed:.2f} s, with a TTL of 5 s")
-    begun = time.monotonic()
-    for call in (
-        lambda s: s.node.registry.List(pb.ListRequest(selector=of("k4")), timeout=10),
-        lambda s: register(s.node, record("k4", "x"), timeout=10),
-    ):
-        answer = everyone([isolated], call)[0]
-        require(is_unavailable(answer, "NO_QUORUM", "NO_LEADER"), f"an isolated node returned {str(answer)[:200]}")
-    require(time.monotonic() - begun < 2 * (WITHOUT_QUORUM_S + SLACK_S), "the errors of an isolated node took too long")
-    equal(len(listed(others[0], of("k4"))[1]), 20, "instances listed by the others")
-    cluster.links.heal()
-    healed = cluster.wait_ready()
-    keeper.stop().none_lost()
-    equal(len(listed(isolated.node, of("k4"))[1]), 20, "instances listed by the isolated node after healing")
-    for answer in answers:
-        others[0].leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=answer.instance.lease_id))
-    shared.compare()
+    shared.verify_watchers()
+    lease_state = "still there" if still_listed else "ended during the recovery"
     return (
-        f"watch ended after {ended:.1f} s, UNCONFIRMED after {unconfirmed * 1000:.0f} ms, "
-        f"20 leases renewed at other nodes, ready {healed:.1f} s after healing"
+        f"errors after at most {slowest:.2f} s, stale age {age:.1f} s, "
+        f"recovered after {recovery_s:.2f} s, lease {lease_state}"
     )
 
 
-def end_of_watch(watching) -> Refusal:
-    """Returns the error with which a watch ends, from a CANCELED message or from its status."""
+def isolate(world, pick_node):
+    """Isolates a node from its peers, and checks the results of its watches, renewals, reads and writes."""
+    shared = fault_cluster(world)
+    cluster = shared.cluster
+    isolated = pick_node(cluster)
+    others = [server.node for server in cluster.others(isolated.name)]
+    responses = register_many(isolated.node, [record("k4", f"{i}") for i in range(20)], ttl=5.0)
+    renewer = LeaseRenewer([isolated.node, *others], [a.instance.lease_id for a in responses], 5.0, every_s=0.5)
+    renewer.start()
+    poll("renewals through the node", lambda: len(renewer.acknowledged_at) >= 3, 10)
+    with WatchStream(isolated.node, select("k4"), snapshot=True) as stream:
+        stream.next()
+        isolated_at = time.monotonic()
+        cluster.links.isolate(isolated.name, [server.name for server in cluster.others(isolated.name)])
+        refusal = end_of_watch(stream)
+        ended_after_s = time.monotonic() - isolated_at
+    require(is_unavailable(refusal, "NO_QUORUM", "NO_LEADER"), f"the watch ended with {refusal}")
+    require(ended_after_s <= 12.0, f"the watch ended after {ended_after_s:.1f} s")
+    require(len(renewer.failovers) + len(renewer.unconfirmed) > 0, "the keep-alive client received no error")
+    require(renewer.unconfirmed, f"no UNCONFIRMED; instead {renewer.failovers[:2]}")
+    sent, responded_at, node = renewer.unconfirmed[0]
+    equal(node, isolated.name, "the node that returned UNCONFIRMED")
+    unconfirmed = responded_at - sent
+    renewal = isolated.node.leases.Renew(pb.RenewRequest(lease_ids=[responses[0].instance.lease_id]))
+    equal(renewal.results[0].outcome, pb.RenewResult.UNCONFIRMED, "a renewal at the isolated node")
+    require(renewal.header.stale, "an unconfirmed renewal isn't marked as stale")
+    require(unconfirmed <= 1.25 + SLACK_S, f"UNCONFIRMED took {unconfirmed:.2f} s, with a TTL of 5 s")
+    started_at = time.monotonic()
+    for call in (
+        lambda s: s.node.registry.List(pb.ListRequest(selector=select("k4")), timeout=10),
+        lambda s: register(s.node, record("k4", "x"), timeout=10),
+    ):
+        response = call_all([isolated], call)[0]
+        require(is_unavailable(response, "NO_QUORUM", "NO_LEADER"), f"an isolated node returned {str(response)[:200]}")
+    require(
+        time.monotonic() - started_at < 2 * (NO_QUORUM_TIMEOUT_S + SLACK_S),
+        "the isolated node was too slow to fail calls",
+    )
+    equal(len(list_all(others[0], select("k4"))[1]), 20, "instances listed by the others")
+    cluster.links.heal()
+    recovery_s = cluster.wait_ready()
+    renewer.stop().assert_none_lost()
+    equal(len(list_all(isolated.node, select("k4"))[1]), 20, "instances listed by the isolated node after healing")
+    for response in responses:
+        others[0].leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=response.instance.lease_id))
+    shared.verify_watchers()
+    return (
+        f"watch ended after {ended_after_s:.1f} s, UNCONFIRMED after {unconfirmed * 1000:.0f} ms, "
+        f"20 leases renewed at other nodes, ready {recovery_s:.1f} s after healing"
+    )
+
+
+def end_of_watch(stream) -> Refusal:
+    """Returns the error that ends a watch, from a CANCELED message or the call status."""
     deadline = time.monotonic() + 14
     try:
         while True:
-            message = watching.next(max(0.01, deadline - time.monotonic()))
+            message = stream.next(max(0.01, deadline - time.monotonic()))
             if message.kind == pb.WatchResponse.CANCELED:
                 return refusal_of_status(message.status)
     except grpc.RpcError as error:
@@ -278,14 +289,14 @@ def isolated_follower_reports_lost_quorum(world):
 
 @check("isolated-leader-reports-lost-quorum")
 def isolated_leader_reports_lost_quorum(world):
-    """The leader is isolated from its followers, which elect another one."""
+    """The leader is isolated from its followers, which elect a new leader."""
     return isolate(world, lambda cluster: cluster.leader())
 
 
 @check("writes-survive-kill-of-all-nodes")
 def writes_survive_kill_of_all_nodes(world):
     """All nodes are killed under load and restarted. No acknowledged write is missing."""
-    shared = trouble(world)
+    shared = fault_cluster(world)
     cluster = shared.cluster
     writers = [Registrar(cluster.nodes[i % 3 :], "k5", f"p{i}", pause_s=0) for i in range(2)]
     writers.append(Registrar(cluster.nodes, "k5", "leased", ttl=60.0))
@@ -298,27 +309,27 @@ def writes_survive_kill_of_all_nodes(world):
         server.kill()
     for writer in writers:
         writer.stop()
-    highest = max(writer.highest_revision for writer in writers)
-    begun = time.monotonic()
+    max_revision = max(writer.highest_revision for writer in writers)
+    started_at = time.monotonic()
     for server in cluster:
         server.start()
     cluster.wait_ready()
-    back = time.monotonic() - begun
-    revision, records = listed(cluster.nodes[0])
-    require(revision >= highest, f"revision {revision} after {highest} was seen")
+    recovery_s = time.monotonic() - started_at
+    revision, records = list_all(cluster.nodes[0])
+    require(revision >= max_revision, f"revision went back from {max_revision} to {revision}")
     for writer in writers:
-        writer.none_missing(records)
-    cluster.same_lists()
-    cluster.state_hashes()
-    shared.compare()
+        writer.assert_none_missing(records)
+    cluster.assert_same_lists()
+    cluster.assert_same_state()
+    shared.verify_watchers()
     total = sum(len(writer.acknowledged) for writer in writers)
-    return f"{total} acknowledged, 0 missing, revision {highest} -> {revision}, ready after {back:.1f} s"
+    return f"{total} acknowledged, 0 missing, revision {max_revision} -> {revision}, ready after {recovery_s:.1f} s"
 
 
 @check("restarted-nodes-elect-leader-early")
 def restarted_nodes_elect_leader_early(world):
-    """All nodes are killed and restarted with election timeouts of at least 50 s. Restarted nodes greet each other, so
-    they elect a leader much earlier."""
+    """All nodes are killed and restarted with election timeouts of at least 50 s. Their startup Hello triggers an
+    election, so they have a leader long before the timeout."""
     cluster = world.cluster("long-timeouts")
     timeouts = {"election_min": "50s", "election_max": "60s"}
     for server in cluster:
@@ -329,88 +340,87 @@ def restarted_nodes_elect_leader_early(world):
         server.kill()
     for server in cluster:
         server.start(**timeouts)
-    back = cluster.wait_ready(within_s=30)
+    recovery_s = cluster.wait_ready(within_s=30)
     for node in cluster.nodes:
-        equal(list(listed(node, of("k11"))[1]), [("default", "k11", "kept")], f"what {node.name} lists")
+        equal(list(list_all(node, select("k11"))[1]), [("default", "k11", "kept")], f"instances on {node.name}")
     cluster.close()
-    return f"a leader after {back:.2f} s"
+    return f"a leader after {recovery_s:.2f} s"
 
 
 @check("leases-survive-pause-of-leader")
 def leases_survive_pause_of_leader(world):
-    """The leader is paused for three TTLs. Leases that are renewed at other nodes survive, also when the leader
-    continues."""
-    shared = trouble(world)
+    """The leader is paused for three TTLs. Leases renewed through other nodes survive, even after it resumes."""
+    shared = fault_cluster(world)
     cluster = shared.cluster
     leader = cluster.leader()
     others = [server.node for server in cluster.others(leader.name)]
-    answers = many_registers(others[0], [record("k6", f"{i}") for i in range(200)], ttl=3.0)
-    keeper = Keeper(others, [answer.instance.lease_id for answer in answers], 3.0, every_s=0.3)
-    keeper.start()
-    poll("renewals", lambda: len(keeper.acknowledged_at) >= 3, 10)
-    begun = time.monotonic()
+    responses = register_many(others[0], [record("k6", f"{i}") for i in range(200)], ttl=3.0)
+    renewer = LeaseRenewer(others, [response.instance.lease_id for response in responses], 3.0, every_s=0.3)
+    renewer.start()
+    poll("renewals", lambda: len(renewer.acknowledged_at) >= 3, 10)
+    started_at = time.monotonic()
     leader.pause()
-    poll("three TTLs pass", lambda: keeper.lost or time.monotonic() > begun + 9.0, 15)
-    keeper_gap = keeper.gap_ms()
+    poll("three TTLs pass", lambda: renewer.lost or time.monotonic() > started_at + 9.0, 15)
+    renewal_gap_ms = renewer.gap_ms()
     leader.resume()
-    resumed = time.monotonic()
-    poll("two more TTLs pass", lambda: keeper.lost or time.monotonic() > resumed + 6.0, 15)
-    keeper.stop().none_lost()
+    resumed_at = time.monotonic()
+    poll("two more TTLs pass", lambda: renewer.lost or time.monotonic() > resumed_at + 6.0, 15)
+    renewer.stop().assert_none_lost()
     cluster.wait_ready()
     for server in cluster:
-        equal(len(listed(server.node, of("k6"))[1]), 200, f"instances listed by {server.name}")
-    for answer in answers:
-        others[0].leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=answer.instance.lease_id))
-    cluster.state_hashes()
-    shared.compare()
-    return f"200 leases of 3 s kept over a pause of 9 s, longest without a renewal {keeper_gap:.0f} ms"
+        equal(len(list_all(server.node, select("k6"))[1]), 200, f"instances listed by {server.name}")
+    for response in responses:
+        others[0].leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=response.instance.lease_id))
+    cluster.assert_same_state()
+    shared.verify_watchers()
+    return f"200 leases (TTL 3 s) survived a 9 s pause, longest renewal gap {renewal_gap_ms:.0f} ms"
 
 
 @check("slow-watchers-are-reset", limit_s=240)
 def slow_watchers_are_reset(world):
-    """There are more changes than the history can hold. A watcher that resumes before them, and one that has stopped
-    reading, are reset. Afterwards, their views are complete."""
-    shared = trouble(world)
+    """Overflows the watch history. A watcher that resumes from an old position and a watcher that stopped reading must
+    both be reset and end up with complete views."""
+    shared = fault_cluster(world)
     cluster = shared.cluster
     node = cluster.nodes[1]
-    # The records are so large that the buffers of the connection can't hold all changes that the stopped reader misses.
+    # Use large records, so that the stalled watcher's backlog can't fit in the connection's buffers.
     records = [record("k7", f"{i:04}", metadata={"pad": "x" * 1000}) for i in range(1000)]
     batch(cluster.nodes[0], records)
-    selector = of("k7")
-    resumed = Watcher(node, selector, "the watcher that resumes")
-    resumed.start()
-    resumed.equals_list(node)
-    resumed.stop()
-    stopped = Watching(node, selector, snapshot=True)
-    stopped_view = Watcher(node, selector, "the watcher that stopped reading").view
-    while stopped_view.revision is None:
-        stopped_view.apply(stopped.next())
-    begun = time.monotonic()
-    for turn in range(90):
+    selector = select("k7")
+    original = Watcher(node, selector, "the watcher that resumes")
+    original.start()
+    original.assert_matches_list(node)
+    original.stop()
+    stalled = WatchStream(node, selector, snapshot=True)
+    stalled_view = Watcher(node, selector, "the watcher that stopped reading").view
+    while stalled_view.revision is None:
+        stalled_view.apply(stalled.next())
+    started_at = time.monotonic()
+    for iteration in range(90):
         for instance in records:
-            instance.version = f"turn-{turn}"
-        batch(cluster.nodes[turn % 3], records)
-    flood = time.monotonic() - begun
-    revision, wanted = listed(node, selector)
+            instance.version = f"turn-{iteration}"
+        batch(cluster.nodes[iteration % 3], records)
+    flood_s = time.monotonic() - started_at
+    revision, expected = list_all(node, selector)
 
-    again = Watcher(node, selector, "the watcher that resumes")
-    again.view = resumed.view
-    again.start()
-    again.wait_revision(revision)
-    equal(again.view.resets, ["COMPACTED"], "resets of the watcher that resumed")
-    again.equals_list(cluster.nodes[0])
-    again.stop()
+    resumed = Watcher(node, selector, "the watcher that resumes")
+    resumed.view = original.view
+    resumed.start()
+    resumed.wait_revision(revision)
+    equal(resumed.view.resets, ["COMPACTED"], "resets of the watcher that resumed")
+    resumed.assert_matches_list(cluster.nodes[0])
+    resumed.stop()
 
     messages = 0
     deadline = time.monotonic() + 60
-    while stopped_view.revision < revision:
-        stopped_view.apply(stopped.next(max(0.01, deadline - time.monotonic())))
+    while stalled_view.revision < revision:
+        stalled_view.apply(stalled.next(max(0.01, deadline - time.monotonic())))
         messages += 1
-    stopped.call.cancel()
-    require(stopped_view.records == wanted, "the view of the watcher that stopped reading differs from the list")
-    kinds = set(stopped_view.resets)
+    stalled.call.cancel()
+    require(stalled_view.records == expected, "the view of the watcher that stopped reading differs from the list")
+    kinds = set(stalled_view.resets)
     require(kinds and kinds <= {"LAGGED", "COMPACTED"}, f"resets of the watcher that stopped reading: {kinds}")
-    shared.compare()
+    shared.verify_watchers()
     for start in range(0, 1000, 200):
         calls = [
             node.registry.Deregister.future(pb.DeregisterRequest(key=instance.key), timeout=20)
@@ -419,6 +429,6 @@ def slow_watchers_are_reset(world):
         for call in calls:
             call.result()
     return (
-        f"91,000 changes of 1 kB in {flood:.1f} s; resumed: COMPACTED, then complete; "
+        f"91,000 changes of 1 kB in {flood_s:.1f} s; resumed: COMPACTED, then complete; "
         f"stopped: {'+'.join(sorted(kinds))} after {messages} messages, then complete"
     )

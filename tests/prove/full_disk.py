@@ -11,27 +11,27 @@ from pathlib import Path
 import grpc
 
 from .checks import Failed, Skipped, check, equal, poll, require
-from .client import batch, grant, key, listed, of, record, refusal_of, register
+from .client import batch, grant, key, list_all, record, refusal_of, register, select
 from .disk import command
-from .failures import everyone_gap
-from .load import Keeper, Registrar, stop_leftovers
+from .failures import write_gap_ms
+from .load import LeaseRenewer, Registrar, stop_leftovers
 from .stubs import pb
 
 DISK_MIB = 256
-# Instances of 32 KB each, 40 in a call: nearly the largest request.
-PER_BATCH = 40
+# 40 instances of 32 KB each make a request close to the size limit.
+BATCH_SIZE = 40
 FILLER = {f"filler-{i}": "x" * 4000 for i in range(8)}
 # Longer than the nodes need to detect that nothing can be written.
 TTL_S = 10.0
-# A node that purges its log may accept registrations again for a short time.
-REJECTED_FOR_S = 4.0
-FILLS_WITHIN_S = 90.0
-RECOVERS_WITHIN_S = 30.0
-# Writes must be back by then after a leader's disk was filled: it transfers its leadership.
-GAP_MAX_MS = 3000
-WAITS_AT_START = "disk full: waiting for space before starting"
-LOGS = {
-    WAITS_AT_START: "the check starts a node on a full disk",
+# Rejections must last this long before the disks are considered full, because a log purge can briefly free space.
+REJECTION_PERIOD_S = 4.0
+FILL_TIMEOUT_S = 90.0
+RECOVERY_TIMEOUT_S = 30.0
+# The longest acceptable write outage while a leader with a full disk transfers leadership.
+MAX_GAP_MS = 3000
+STARTUP_WAIT_MESSAGE = "disk full: waiting for space before starting"
+EXPECTED_LOGS = {
+    STARTUP_WAIT_MESSAGE: "the check starts a node on a full disk",
     "low disk space: delete files": "the check fills the disks",
     "disk full: log writes are paused": "the check fills a disk to the last byte",
     "no space for a snapshot": "the check fills the disks",
@@ -42,7 +42,7 @@ LOGS = {
 
 
 class SmallDisks:
-    """A running cluster of three. The named nodes keep their data on small file systems in memory."""
+    """A running three-node cluster. The named nodes keep their data on small tmpfs mounts."""
 
     def __init__(self, world, names):
         if os.geteuid() != 0:
@@ -71,7 +71,7 @@ class SmallDisks:
         self.cluster[name].data = disk / "data"
 
     def close(self) -> None:
-        """Stops the nodes and unmounts their disks. All steps are done even if one fails."""
+        """Stops the nodes and unmounts their disks. Continues even if a step fails."""
         self._cleanup.close()
 
     def free_mib(self) -> list:
@@ -81,8 +81,8 @@ class SmallDisks:
 
     def require_all_alive(self) -> None:
         """Fails if a node has exited."""
-        ended = [f"{server.name}: {server.output()[-300:]!r}" for server in self.cluster if not server.alive]
-        require(not ended, f"nodes exited: {ended}")
+        exited = [f"{server.name}: {server.output()[-300:]!r}" for server in self.cluster if not server.alive]
+        require(not exited, f"nodes exited: {exited}")
 
 
 @contextmanager
@@ -98,12 +98,12 @@ def small_disks(world, *names: str):
 def fill(cluster) -> int:
     """Registers instances until all requests fail with DISK_FULL. Returns the number of registered instances."""
     registered, rejected_since = 0, None
-    deadline = time.monotonic() + FILLS_WITHIN_S
-    while rejected_since is None or time.monotonic() < rejected_since + REJECTED_FOR_S:
+    deadline = time.monotonic() + FILL_TIMEOUT_S
+    while rejected_since is None or time.monotonic() < rejected_since + REJECTION_PERIOD_S:
         require(time.monotonic() < deadline, f"the disks are not full after {registered} instances")
-        instances = [record("large", f"{registered + i:06}", metadata=FILLER) for i in range(PER_BATCH)]
+        instances = [record("large", f"{registered + i:06}", metadata=FILLER) for i in range(BATCH_SIZE)]
         try:
-            batch(cluster.nodes[registered // PER_BATCH % 3], instances)
+            batch(cluster.nodes[registered // BATCH_SIZE % 3], instances)
         except grpc.RpcError as error:
             refusal = refusal_of(error)
             require(refusal.reason == "DISK_FULL", f"rejected with {refusal}")
@@ -111,7 +111,7 @@ def fill(cluster) -> int:
             time.sleep(0.1)
             continue
         rejected_since = None
-        registered += PER_BATCH
+        registered += BATCH_SIZE
     return registered
 
 
@@ -120,8 +120,8 @@ def fill_and_recover(disks: SmallDisks) -> str:
     cluster = disks.cluster
     lease = grant(cluster.nodes[0], 5.0).lease.lease_id
     register(cluster.nodes[0], record("kept", "alive"), lease=lease)
-    keeper = Keeper(cluster.nodes, [lease], 5.0)
-    keeper.start()
+    renewer = LeaseRenewer(cluster.nodes, [lease], 5.0)
+    renewer.start()
     registered = fill(cluster)
     free = disks.free_mib()
     disks.require_all_alive()
@@ -133,32 +133,34 @@ def fill_and_recover(disks: SmallDisks) -> str:
     ]
     for call in calls:
         call.result()
-    emptied = time.monotonic()
+    removed_at = time.monotonic()
 
-    def accepted():
+    def try_register():
         try:
             return register(cluster.nodes[1], record("after", "x"), permanent=True)
         except grpc.RpcError as error:
             raise Failed(str(refusal_of(error))) from None
 
-    poll("registrations are accepted again", accepted, RECOVERS_WITHIN_S)
-    recovered = time.monotonic() - emptied
+    poll("registrations are accepted again", try_register, RECOVERY_TIMEOUT_S)
+    recovery_s = time.monotonic() - removed_at
     disks.require_all_alive()
-    keeper.stop().none_lost()
+    renewer.stop().assert_none_lost()
 
-    def left():
+    def count_remaining():
         try:
-            return len(listed(cluster.nodes[2], of("large"), page_size=20)[1])
+            return len(list_all(cluster.nodes[2], select("large"), page_size=20)[1])
         except grpc.RpcError as error:
             # The leadership is being transferred to a node with space.
             raise Failed(str(refusal_of(error))) from None
 
-    equal(poll("the rest is listed", left, RECOVERS_WITHIN_S), registered - removed, "instances that are left")
-    cluster.state_hashes()
-    return f"{registered} instances of 32 KB, {free} MiB free; accepted {recovered:.1f} s after removing {removed}"
+    equal(
+        poll("the rest is listed", count_remaining, RECOVERY_TIMEOUT_S), registered - removed, "instances that are left"
+    )
+    cluster.assert_same_state()
+    return f"{registered} instances of 32 KB, {free} MiB free; accepted {recovery_s:.1f} s after removing {removed}"
 
 
-@check("full-disks-on-all-nodes", limit_s=160, logs=LOGS)
+@check("full-disks-on-all-nodes", limit_s=160, logs=EXPECTED_LOGS)
 def full_disks_on_all_nodes(world):
     """All disks fill up with instances. No node exits, leases are renewed, and deregistering instances restores the
     service."""
@@ -166,17 +168,17 @@ def full_disks_on_all_nodes(world):
         return fill_and_recover(disks)
 
 
-@check("full-disks-on-followers", limit_s=160, logs=LOGS)
+@check("full-disks-on-followers", limit_s=160, logs=EXPECTED_LOGS)
 def full_disks_on_followers(world):
-    """Two of three disks fill up. The leader has space, but no quorum has, so registrations are rejected, too."""
+    """Two of three disks fill up. Registrations are rejected even if the leader has space, because no quorum does."""
     with small_disks(world, "n2", "n3") as disks:
         return fill_and_recover(disks)
 
 
-@check("full-disk-of-leader-filled-by-others", limit_s=90, logs=LOGS)
+@check("full-disk-of-leader-filled-by-others", limit_s=90, logs=EXPECTED_LOGS)
 def full_disk_of_leader_filled_by_others(world):
-    """Another program uses the last byte of the leader's disk. Writes continue, and the node recovers when it has
-    space."""
+    """Another program completely fills the leader's disk. Writes continue, and the node recovers once space is
+    freed."""
     with small_disks(world, "n1", "n2", "n3") as disks:
         cluster = disks.cluster
         writers = [Registrar(cluster.nodes[i:] + cluster.nodes[:i], "others", f"w{i}") for i in range(2)]
@@ -185,72 +187,72 @@ def full_disk_of_leader_filled_by_others(world):
         poll("writes", lambda: min(len(w.acknowledged) for w in writers) >= 50, 20)
         leader = cluster.leader()
         ballast = disks.mounted[leader.name] / "ballast"
-        for _ in range(2):  # the node has already used its reserve the second time
+        for _ in range(2):  # the second pass takes the space that the node freed from its reserve
             fill_disk(ballast)
-            filled = time.monotonic()
-            poll("writes continue", lambda f=filled: all(w.acknowledged_at[-1] > f + 3.0 for w in writers), 20)
+            filled_at = time.monotonic()
+            poll("writes continue", lambda f=filled_at: all(w.acknowledged_at[-1] > f + 3.0 for w in writers), 20)
         disks.require_all_alive()
         ballast.unlink()
         cluster.wait_ready()
         for writer in writers:
             writer.stop()
-        gap = everyone_gap(writers)
-        require(gap < GAP_MAX_MS, f"no write for {gap:.0f} ms")
+        gap = write_gap_ms(writers)
+        require(gap < MAX_GAP_MS, f"no write for {gap:.0f} ms")
         for server in cluster:
-            records = listed(server.node)[1]
+            records = list_all(server.node)[1]
             for writer in writers:
-                writer.none_missing(records)
-        cluster.state_hashes()
+                writer.assert_none_missing(records)
+        cluster.assert_same_state()
         total = sum(len(writer.acknowledged) for writer in writers)
         return f"gap {gap:.0f} ms, {total} acknowledged, 0 missing"
 
 
-@check("full-disks-on-all-nodes-filled-by-others", limit_s=90, logs=LOGS)
+@check("full-disks-on-all-nodes-filled-by-others", limit_s=90, logs=EXPECTED_LOGS)
 def full_disks_on_all_nodes_filled_by_others(world):
-    """Other programs use the last byte of all disks. At first, the nodes use their reserves for renewals and removals.
-    Then nothing can be written, lease time stands still, and a restarted node waits. When there is space again, the
-    cluster recovers, and no lease has ended."""
+    """Other programs completely fill all disks. At first, the nodes use their reserves for renewals and removals. Once
+    those run out, writes stop, lease time pauses, and a restarted node waits for space. When space is freed, the
+    cluster recovers without losing any leases."""
     with small_disks(world, "n1", "n2", "n3") as disks:
         cluster = disks.cluster
         lease = grant(cluster.nodes[0], TTL_S).lease.lease_id
         register(cluster.nodes[0], record("kept", "alive"), lease=lease)
         register(cluster.nodes[0], record("gone", "x"), permanent=True)
-        keeper = Keeper(cluster.nodes, [lease], TTL_S)
-        keeper.start()
+        renewer = LeaseRenewer(cluster.nodes, [lease], TTL_S)
+        renewer.start()
         ballast = [disk / "ballast" for disk in disks.mounted.values()]
         for file in ballast:
             fill_disk(file)
         poll("registrations are rejected", lambda: registration_error(cluster.nodes[0], "DISK_FULL"), 10)
         cluster.nodes[1].registry.Deregister(pb.DeregisterRequest(key=key("gone", "x")), timeout=5)
-        renewed = keeper.acknowledged_at[-1]
-        poll("leases are renewed", lambda: keeper.acknowledged_at[-1] > renewed + 1.0, 10)
+        renewed_at = renewer.acknowledged_at[-1]
+        poll("leases are renewed", lambda: renewer.acknowledged_at[-1] > renewed_at + 1.0, 10)
 
         def exhausted():
             for file in ballast:
                 fill_disk(file)
             return not any(deregister_many(cluster.nodes))
 
-        # A single failure may be a timeout.
+        # Check twice, because a single failed round could just be a timeout.
         poll("nothing can be written any more", lambda: exhausted() and exhausted(), 60)
-        filled = time.monotonic()
-        poll("more than a TTL passes", lambda: time.monotonic() > filled + TTL_S * 1.5, TTL_S * 2)
-        require(keeper.acknowledged_at[-1] < filled, "a lease was renewed although nothing can be written")
+        filled_at = time.monotonic()
+        poll("more than a TTL passes", lambda: time.monotonic() > filled_at + TTL_S * 1.5, TTL_S * 2)
+        require(renewer.acknowledged_at[-1] < filled_at, "a lease was renewed although nothing can be written")
         restarted = cluster["n1"]
         restarted.kill()
         restarted.start()
-        poll("a restarted node waits for space", lambda: WAITS_AT_START in restarted.output(), 10)
+        poll("a restarted node waits for space", lambda: STARTUP_WAIT_MESSAGE in restarted.output(), 10)
         disks.require_all_alive()
         for file in ballast:
             file.unlink()
-        freed = time.monotonic()
+        freed_at = time.monotonic()
         poll("registrations are accepted again", lambda: not registration_error(cluster.nodes[2]), 20)
-        recovered = time.monotonic() - freed
+        recovery_s = time.monotonic() - freed_at
         cluster.wait_ready()
-        poll("leases are renewed again", lambda: keeper.acknowledged_at[-1] > freed + 2.0, 20)
-        keeper.stop().none_lost()
-        require(("default", "kept", "alive") in listed(cluster.nodes[1])[1], "the instance is missing")
-        cluster.state_hashes()
-        return f"accepted again after {recovered:.1f} s, no lease lost"
+        poll("leases are renewed again", lambda: renewer.acknowledged_at[-1] > freed_at + 2.0, 20)
+        renewer.stop().assert_none_lost()
+        require(("default", "kept", "alive") in list_all(cluster.nodes[1])[1], "the instance is missing")
+        cluster.assert_same_state()
+        return f"accepted again after {recovery_s:.1f} s, no lease lost"
 
 
 def deregister_many(nodes) -> list:
@@ -262,7 +264,8 @@ def deregister_many(nodes) -> list:
 
 
 def registration_error(node, *reasons: str):
-    """Registers an instance. Returns the error, or None if there is none, or if its reason isn't one of `reasons`."""
+    """Attempts a registration and returns its error. Returns None on success, or if `reasons` is given and doesn't
+    match."""
     try:
         register(node, record("others", "x"), permanent=True, timeout=4)
     except grpc.RpcError as error:

@@ -10,8 +10,8 @@ from pathlib import Path
 from .checks import Failed, require
 
 # The sources that Debian's golang-*-dev packages install. The build uses them directly, without modules.
-PACKAGED = Path("/usr/share/gocode")
-NEEDED = {
+DEBIAN_GOPATH = Path("/usr/share/gocode")
+TOOLS = {
     "go": "golang-go",
     "protoc": "protobuf-compiler",
     "protoc-gen-go": "protoc-gen-go-1-5",
@@ -23,35 +23,35 @@ LIBRARIES = {
 }
 
 
-def build(checkout: Path, folder: Path) -> Path:
-    """Builds `tests/go` in a separate folder, and returns the program."""
-    missing = [package for tool, package in NEEDED.items() if not shutil.which(tool)]
-    missing += [package for path, package in LIBRARIES.items() if not (PACKAGED / "src" / path).is_dir()]
+def build(checkout: Path, work_dir: Path) -> Path:
+    """Builds `tests/go` in a scratch directory and returns the path of the binary."""
+    missing = [package for tool, package in TOOLS.items() if not shutil.which(tool)]
+    missing += [package for path, package in LIBRARIES.items() if not (DEBIAN_GOPATH / "src" / path).is_dir()]
     if missing:
         raise Failed(f"missing packages: {' '.join(missing)} (scripts/setup installs them)")
-    source = folder / "src"
-    program = source / "prove" / "go-client"
-    program.mkdir(parents=True)
+    source = work_dir / "src"
+    package_dir = source / "prove" / "go-client"
+    package_dir.mkdir(parents=True)
     for path in (checkout / "tests" / "go").glob("*.go"):
-        shutil.copy(path, program)
+        shutil.copy(path, package_dir)
     proto = checkout / "proto"
     files = sorted(str(path.relative_to(proto)) for path in (proto / "roster" / "v1").glob("*.proto"))
-    run(["protoc", f"-I{proto}", "-I/usr/include", f"--go_out={source}", f"--go-grpc_out={source}", *files], folder)
-    built = folder / "go-client"
-    more = {
+    run(["protoc", f"-I{proto}", "-I/usr/include", f"--go_out={source}", f"--go-grpc_out={source}", *files], work_dir)
+    binary = work_dir / "go-client"
+    extra_env = {
         "GO111MODULE": "off",
-        "GOPATH": f"{folder}:{PACKAGED}",
+        "GOPATH": f"{work_dir}:{DEBIAN_GOPATH}",
         "GOFLAGS": "",
         "CGO_ENABLED": "0",
     }
-    # -p 1 leaves processor time for the nodes, which already run on this machine.
-    run(["go", "build", "-p", "1", "-o", str(built), "prove/go-client"], folder, **more)
-    return built
+    # -p 1 leaves some CPU for the nodes running on this machine.
+    run(["go", "build", "-p", "1", "-o", str(binary), "prove/go-client"], work_dir, **extra_env)
+    return binary
 
 
-def run(words: list, folder: Path, **more) -> None:
+def run(args: list, work_dir: Path, **extra_env) -> None:
     """Runs a build step."""
-    done = subprocess.run(
-        words, cwd=folder, env={**os.environ, **more}, capture_output=True, text=True, timeout=150, check=False
+    result = subprocess.run(
+        args, cwd=work_dir, env={**os.environ, **extra_env}, capture_output=True, text=True, timeout=150, check=False
     )
-    require(done.returncode == 0, f"{words[0]} failed: {done.stderr.strip()[-400:]}")
+    require(result.returncode == 0, f"{args[0]} failed: {result.stderr.strip()[-400:]}")

@@ -7,22 +7,22 @@ import time
 from pathlib import Path
 
 from .checks import Skipped, check, poll, require
-from .client import listed, record, register
-from .disk import SYNCS, command, disk_cluster, hold_calls, power_cuts
-from .failures import GAP_MAX_MS, everyone_gap
+from .client import list_all, record, register
+from .disk import SYNC_SYSCALLS, command, delay_syscalls, disk_cluster, power_cut_cluster
+from .failures import MAX_GAP_MS, write_gap_ms
 from .load import Registrar
 
-# A write that takes this long counts as hung. The rest is a margin for detecting it, and for busy machines.
-HUNG_AFTER_S = 10.0
-DETECTED_WITHIN_S = HUNG_AFTER_S + 5.0
-# Longer than the whole check, so the sync never ends for the node.
-HELD_S = 90.0
-CAUSE = "the disk has not finished a write for"
-LOGS = {"stopping after a fatal error": "the check blocks the leader's disk, so the leader exits"}
+# A node treats a write as hung after 10 s. The extra 5 s allows for detection latency and busy machines.
+HANG_THRESHOLD_S = 10.0
+DETECTION_TIMEOUT_S = HANG_THRESHOLD_S + 5.0
+# Longer than the whole check, so from the node's point of view the fsync never returns.
+BLOCK_DURATION_S = 90.0
+HANG_MESSAGE = "the disk has not finished a write for"
+EXPECTED_LOGS = {"stopping after a fatal error": "the check blocks the leader's disk, so the leader exits"}
 
 
 class LoadedLeader:
-    """A leader during writes, which use the other nodes."""
+    """A leader under write load, with all writes sent through its followers."""
 
     def __init__(self, cluster, service: str):
         self.cluster = cluster
@@ -35,81 +35,83 @@ class LoadedLeader:
         poll("writes", lambda: min(len(w.acknowledged) for w in self.writers) >= 20, 20)
 
     def wait_for_successor(self, since: float) -> float:
-        """Waits until another node leads. Returns how long that took."""
+        """Waits until a new leader is elected. Returns how long that took."""
         names = [server.name for server in self.cluster.others(self.leader.name)]
 
-        def another_leads():
+        def has_new_leader():
             return self.cluster.leader(among=names, within_s=0.5).name != self.leader.name
 
-        poll("another node leads", another_leads, max(0.0, since + DETECTED_WITHIN_S + 3.0 - time.monotonic()))
-        after = time.monotonic() - since
-        require(after >= HUNG_AFTER_S * 0.9, f"the leader was replaced after only {after:.1f} s")
-        return after
+        poll("a new leader is elected", has_new_leader, max(0.0, since + DETECTION_TIMEOUT_S + 3.0 - time.monotonic()))
+        failover_s = time.monotonic() - since
+        require(failover_s >= HANG_THRESHOLD_S * 0.9, f"the leader was replaced after only {failover_s:.1f} s")
+        return failover_s
 
     def close(self) -> str:
         """Stops the writers, heals the cluster, and verifies that no write is missing. Returns a summary."""
-        written = max(moment for writer in self.writers for moment in writer.acknowledged_at)
+        last_write_at = max(timestamp for writer in self.writers for timestamp in writer.acknowledged_at)
         for writer in self.writers:
-            poll("writes continue", lambda w=writer: w.acknowledged_at[-1] > written + 1.0, 20)
+            poll("writes continue", lambda w=writer: w.acknowledged_at[-1] > last_write_at + 1.0, 20)
             writer.stop()
         self.cluster.heal()
         for server in self.cluster:
-            records = listed(server.node)[1]
+            records = list_all(server.node)[1]
             for writer in self.writers:
-                writer.none_missing(records)
-        self.cluster.state_hashes()
-        gap = everyone_gap(self.writers)
-        require(gap < GAP_MAX_MS, f"no write for {gap:.0f} ms")
+                writer.assert_none_missing(records)
+        self.cluster.assert_same_state()
+        gap = write_gap_ms(self.writers)
+        require(gap < MAX_GAP_MS, f"no write for {gap:.0f} ms")
         total = sum(len(writer.acknowledged) for writer in self.writers)
         return f"gap {gap:.0f} ms, {total} acknowledged, 0 missing"
 
 
-def main_thread(server) -> str:
+def main_thread_state(server) -> str:
     """Returns the state of a process's main thread, which is Z after it has exited."""
     stat = Path(f"/proc/{server.pid}/stat").read_text(encoding="utf-8")
     return stat.rpartition(")")[2].split()[0]
 
 
-@check("leader-with-hung-sync-is-replaced", limit_s=150, logs=LOGS)
+@check("leader-with-hung-sync-is-replaced", limit_s=150, logs=EXPECTED_LOGS)
 def leader_with_hung_sync_is_replaced(world):
-    """The leader's syncs never end. Its process exits with an error that names the cause, another node leads, and no
-    acknowledged write is missing."""
-    loaded = LoadedLeader(disk_cluster(world), "hung")
-    leader = loaded.leader
-    tracer = hold_calls(world, leader, SYNCS, HELD_S)
-    held = time.monotonic()
+    """The leader's fsyncs hang. It must exit with an error that names the cause, another node must take over, and no
+    acknowledged write may be lost."""
+    workload = LoadedLeader(disk_cluster(world), "hung")
+    leader = workload.leader
+    tracer = delay_syscalls(world, leader, SYNC_SYSCALLS, BLOCK_DURATION_S)
+    blocked_at = time.monotonic()
     try:
-        poll("the log names the cause", lambda: CAUSE in leader.output(), DETECTED_WITHIN_S)
-        named = time.monotonic() - held
-        after = loaded.wait_for_successor(held)
+        poll("the log names the cause", lambda: HANG_MESSAGE in leader.output(), DETECTION_TIMEOUT_S)
+        detection_s = time.monotonic() - blocked_at
+        failover_s = workload.wait_for_successor(blocked_at)
     finally:
         # The process can't exit while a tracer holds its threads.
         tracer.kill()
     code = leader.wait(10)
     require(code > 0, f"the exit code is {code}")
-    return f"named after {named:.1f} s, another node leads after {after:.1f} s, exit {code}, {loaded.close()}"
+    return (
+        f"cause logged after {detection_s:.1f} s, new leader after {failover_s:.1f} s, exit {code}, {workload.close()}"
+    )
 
 
-@check("leader-with-frozen-disk-is-replaced", limit_s=150, logs=LOGS)
+@check("leader-with-frozen-disk-is-replaced", limit_s=150, logs=EXPECTED_LOGS)
 def leader_with_frozen_disk_is_replaced(world):
-    """The leader's whole file system is frozen. Another node leads within 15 s, although the process can't exit
-    completely. It does when the file system continues."""
+    """The leader's file system is frozen. Another node takes over within 15 s, even though the old leader can't finish
+    exiting until the file system is thawed."""
     if not shutil.which("fsfreeze"):
-        raise Skipped("no fsfreeze")
-    shared = power_cuts(world)
-    loaded = LoadedLeader(shared.cluster, "frozen")
-    leader = loaded.leader
+        raise Skipped("needs fsfreeze")
+    shared = power_cut_cluster(world)
+    workload = LoadedLeader(shared.cluster, "frozen")
+    leader = workload.leader
     mountpoint = shared.images[leader.name].mountpoint
     command("fsfreeze", "--freeze", mountpoint)
-    frozen = time.monotonic()
+    frozen_at = time.monotonic()
     try:
-        after = loaded.wait_for_successor(frozen)
-        require(CAUSE in leader.output(), f"the cause is not named: {leader.output()[-300:]!r}")
-        poll("the main thread has exited", lambda: main_thread(leader) == "Z", 10)
+        failover_s = workload.wait_for_successor(frozen_at)
+        require(HANG_MESSAGE in leader.output(), f"the log omits the cause: {leader.output()[-300:]!r}")
+        poll("the main thread has exited", lambda: main_thread_state(leader) == "Z", 10)
     finally:
         command("fsfreeze", "--unfreeze", mountpoint)
     code = leader.wait(10)
     require(code > 0, f"the exit code is {code}")
-    figures = loaded.close()
+    summary = workload.close()
     world.forget("power")
-    return f"another node leads after {after:.1f} s, exit {code}, {figures}"
+    return f"new leader after {failover_s:.1f} s, exit {code}, {summary}"

@@ -15,13 +15,13 @@ from pathlib import Path
 from . import disk, go_client
 from .bad_input import sized_record
 from .checks import Failed, Skipped, equal, poll, require
-from .client import key, record, span
+from .client import duration, key, record
 from .cluster import free_port
 from .links import Links
 from .logs import Logs
 from .runner import CHECKOUT
 from .stubs import generate, pb
-from .view import STEPS_KEPT, View, difference
+from .view import MAX_UNDO_STEPS, View, difference
 
 CLUSTER = "00000000000000aa"
 TESTS = []
@@ -35,13 +35,13 @@ def test(function):
 
 def message(kind: str, *changes, at=None, more=False, reset=None):
     """Returns a watch message."""
-    made = pb.WatchResponse(kind=pb.WatchResponse.Kind.Value(kind), changes=changes, more=more)
+    response = pb.WatchResponse(kind=pb.WatchResponse.Kind.Value(kind), changes=changes, more=more)
     if at is not None:
-        made.header.revision = at
-        made.position.CopyFrom(pb.Position(cluster_id=CLUSTER, revision=at))
+        response.header.revision = at
+        response.position.CopyFrom(pb.Position(cluster_id=CLUSTER, revision=at))
     if reset:
-        made.reset.reason = pb.Reset.Reason.Value(reset)
-    return made
+        response.reset.reason = pb.Reset.Reason.Value(reset)
+    return response
 
 
 def put(id: str, revision: int, created: int | None = None):
@@ -55,11 +55,11 @@ def remove(id: str, revision: int):
     return pb.Change(kind=pb.Change.REMOVE, removed=key("s", id), revision=revision)
 
 
-def viewed(*messages) -> View:
-    """Returns a view after these messages."""
+def view_after(*messages) -> View:
+    """Returns the view that results from applying these messages."""
     view = View()
-    for one in messages:
-        view.apply(one)
+    for response in messages:
+        view.apply(response)
     return view
 
 
@@ -70,7 +70,7 @@ def ids(records) -> list:
 
 @test
 def correct_history_is_accepted():
-    view = viewed(
+    view = view_after(
         message("PROGRESS", at=1),
         message("SNAPSHOT", put("a", 1), more=True),
         message("SNAPSHOT", put("b", 2), at=2),
@@ -82,18 +82,18 @@ def correct_history_is_accepted():
         message("CHANGES", remove("c", 7), at=7),
     )
     expected = {1: None, 2: ["a", "b"], 3: ["a", "b", "c"], 4: ["a", "c"], 5: None, 6: ["a", "c"], 7: ["a"], 8: None}
-    for revision, wanted in expected.items():
+    for revision, expected_ids in expected.items():
         if revision == 5:
             continue  # a PROGRESS message covers it, so it is the same as 4
         seen = view.at(revision)
-        equal(None if seen is None else ids(seen), wanted, f"the view at {revision}")
+        equal(None if seen is None else ids(seen), expected_ids, f"the view at {revision}")
     equal(view.at(3)[("default", "s", "a")].mod_revision, 1, "the instance at revision 3")
     equal(ids(view.at(5)), ["a", "c"], "the view at a revision that only PROGRESS covers")
 
 
 @test
 def coalesced_step_is_accepted():
-    view = viewed(
+    view = view_after(
         message("SNAPSHOT", put("a", 1), at=1),
         message("CHANGES", remove("ghost", 3), put("b", 4), put("a", 5, created=5), at=6),
     )
@@ -103,7 +103,7 @@ def coalesced_step_is_accepted():
 
 @test
 def reset_replaces_the_view():
-    view = viewed(
+    view = view_after(
         message("SNAPSHOT", put("a", 1), at=1),
         message("SNAPSHOT", put("b", 9), more=True, reset="COMPACTED"),
         message("SNAPSHOT", put("c", 9), at=9),
@@ -114,7 +114,7 @@ def reset_replaces_the_view():
 
 @test
 def new_stream_discards_incomplete_step():
-    view = viewed(message("SNAPSHOT", put("a", 1), at=1), message("CHANGES", put("b", 2), more=True))
+    view = view_after(message("SNAPSHOT", put("a", 1), at=1), message("CHANGES", put("b", 2), more=True))
     view.begin_stream()
     view.apply(message("CHANGES", at=1))  # the empty first message of a resumed watch
     view.apply(message("CHANGES", put("b", 2), put("c", 2), at=2))
@@ -126,20 +126,20 @@ def every_injected_violation_is_found():
     start = message("SNAPSHOT", put("a", 1), put("b", 2), at=2)
     violations = {
         "a duplicate": [start, message("CHANGES", put("c", 3), at=3), message("CHANGES", put("c", 3), at=3)],
-        "a step back": [start, message("CHANGES", put("c", 2), at=2)],
+        "a step that doesn't advance": [start, message("CHANGES", put("c", 2), at=2)],
         "an older change after a newer": [start, message("CHANGES", put("c", 5), put("d", 4), at=5)],
         "a change from before the position": [start, message("CHANGES", put("c", 1), at=3)],
         "a change beyond the position": [start, message("CHANGES", put("c", 4), at=3)],
         "a lost put": [start, message("CHANGES", put("c", 3, created=2), at=3)],
         "a lost removal": [start, message("CHANGES", put("a", 3), at=3)],
-        "a removal of nothing": [start, message("CHANGES", remove("z", 3), at=3)],
+        "a removal of an unknown key": [start, message("CHANGES", remove("z", 3), at=3)],
         "a key twice in a step": [start, message("CHANGES", put("c", 3), remove("c", 3), at=3)],
         "a snapshot without reset": [start, message("SNAPSHOT", at=3)],
         "a snapshot from the past": [start, message("SNAPSHOT", at=1, reset="LAGGED")],
         "a removal in a snapshot": [message("SNAPSHOT", remove("a", 1), at=1)],
         "a key twice in a snapshot": [message("SNAPSHOT", put("a", 1), put("a", 1), at=1)],
-        "a snapshot of the future": [message("SNAPSHOT", put("a", 5), at=1)],
-        "progress back": [start, message("PROGRESS", at=1)],
+        "a snapshot with a future revision": [message("SNAPSHOT", put("a", 5), at=1)],
+        "progress that goes backwards": [start, message("PROGRESS", at=1)],
         "progress within a step": [start, message("CHANGES", put("c", 3), more=True), message("PROGRESS", at=3)],
         "progress without a position": [start, message("PROGRESS")],
         "a position before the end": [start, message("CHANGES", put("c", 3), more=True, at=3)],
@@ -150,27 +150,27 @@ def every_injected_violation_is_found():
     }
     for what, messages in violations.items():
         try:
-            viewed(*messages)
+            view_after(*messages)
         except Failed:
             continue
-        raise Failed(f"{what} was not found")
+        raise Failed(f"{what} was not detected")
 
 
 @test
 def comparison_finds_hidden_gap():
-    view = viewed(message("SNAPSHOT", put("a", 1), at=1), message("CHANGES", put("c", 3), at=3))
-    wanted = {("default", "s", i): put(i, r).instance for i, r in (("a", 1), ("b", 2), ("c", 3))}
-    require("1 missing, first default/s/b" in difference(view.at(3), wanted), "the gap was not found")
-    equal(difference(wanted, dict(wanted)), "", "difference of equal records")
+    view = view_after(message("SNAPSHOT", put("a", 1), at=1), message("CHANGES", put("c", 3), at=3))
+    expected = {("default", "s", i): put(i, r).instance for i, r in (("a", 1), ("b", 2), ("c", 3))}
+    require("1 missing, first default/s/b" in difference(view.at(3), expected), "the gap was not detected")
+    equal(difference(expected, dict(expected)), "", "difference of equal records")
 
 
 @test
 def long_history_drops_its_oldest_steps():
-    view = viewed(message("SNAPSHOT", at=0))
-    for revision in range(1, STEPS_KEPT + 11):
+    view = view_after(message("SNAPSHOT", at=0))
+    for revision in range(1, MAX_UNDO_STEPS + 11):
         view.apply(message("CHANGES", put("a", revision, created=1), at=revision))
     require(view.at(5) is None, "the view returns a revision whose steps were dropped")
-    equal(view.at(STEPS_KEPT)[("default", "s", "a")].mod_revision, STEPS_KEPT, "a kept revision")
+    equal(view.at(MAX_UNDO_STEPS)[("default", "s", "a")].mod_revision, MAX_UNDO_STEPS, "a kept revision")
 
 
 ECHO = """
@@ -225,12 +225,12 @@ def proxy_cuts_and_heals_single_links():
         except TimeoutError:
             pass
         links.heal()
-        for one, sent in ((connection, b"held back"), (second, b"new")):
-            one.settimeout(5)
-            equal(one.recv(100), sent, "bytes that were delayed while the link was cut")
+        for sock, sent in ((connection, b"held back"), (second, b"new")):
+            sock.settimeout(5)
+            equal(sock.recv(100), sent, "bytes that were delayed while the link was cut")
         echo.kill()
         echo.wait()
-        equal(connection.recv(100), b"", "the end of the other side")
+        equal(connection.recv(100), b"", "EOF after the server exits")
     finally:
         echo.kill()
         echo.wait()
@@ -242,15 +242,15 @@ def proxy_cuts_and_heals_single_links():
 def go_client_builds():
     with tempfile.TemporaryDirectory() as name:
         program = go_client.build(CHECKOUT, Path(name))
-        done = subprocess.run([program], capture_output=True, text=True, check=False)
-        equal(done.returncode, 2, "exit code without arguments")
+        result = subprocess.run([program], capture_output=True, text=True, check=False)
+        equal(result.returncode, 2, "exit code without arguments")
 
 
 @test
 def instances_have_the_exact_size():
     for size in (64 << 10, (64 << 10) + 1):
         equal(sized_record(size).ByteSize(), size, "size")
-    equal((span(1.5).seconds, span(1.5).nanos), (1, 500_000_000), "a span")
+    equal((duration(1.5).seconds, duration(1.5).nanos), (1, 500_000_000), "duration")
 
 
 @test
@@ -262,7 +262,7 @@ def torn_tail_is_an_incomplete_record():
             disk.tear(log)
             data = log.read_bytes()
             at = size if disk.BLOCK_BYTES - size % disk.BLOCK_BYTES >= disk.HEADER_BYTES else disk.BLOCK_BYTES
-            equal(data[at + 4 : at + 7], b"\xe8\x03\x01", f"header behind {size} bytes")
+            equal(data[at + 4 : at + 7], b"\xe8\x03\x01", f"header after {size} bytes")
         disk.flip(log, 5)
         equal(log.read_bytes()[5], ord("x") ^ 0xFF, "a flipped byte")
         equal(disk.log_files(Path(name)), [log], "log files")
@@ -282,11 +282,11 @@ def image_only_keeps_synced_data():
         except Failed as failed:
             raise Skipped(f"can't mount a file system from a file: {failed}") from None
         try:
-            for which in ("synced", "unsynced"):
-                with open(image.mountpoint / which, "w", encoding="ascii") as file:
+            for file_name in ("synced", "unsynced"):
+                with open(image.mountpoint / file_name, "w", encoding="ascii") as file:
                     file.write("x" * 1000)
                     file.flush()
-                    if which == "synced":
+                    if file_name == "synced":
                         os.fsync(file.fileno())
             image = image.cut(Path(name) / "cut.img").mount()
             equal((image.mountpoint / "synced").read_text(), "x" * 1000, "synced data")
@@ -298,7 +298,7 @@ def image_only_keeps_synced_data():
 
 @test
 def unexpected_log_line_is_reported_once():
-    time_of = "2026-11-21T12:00:00.000001Z"
+    timestamp = "2026-11-21T12:00:00.000001Z"
     with tempfile.TemporaryDirectory() as name:
         log = Path(name) / "n1.log"
 
@@ -307,15 +307,19 @@ def unexpected_log_line_is_reported_once():
                 file.write("".join(lines))
 
         logs = Logs()
-        write(f"{time_of}  INFO roster: an ERROR in text\n", f"{time_of}  WARN roster: odd\n", "thread panicked at x\n")
+        write(
+            f"{timestamp}  INFO roster: an ERROR in text\n",
+            f"{timestamp}  WARN roster: odd\n",
+            "thread panicked at x\n",
+        )
         equal(len(logs.look([log], {})), 2, "unexpected lines")
         equal(logs.look([log], {}), [], "lines that were already reported")
-        write(f"{time_of} ERROR roster: full\n")
+        write(f"{timestamp} ERROR roster: full\n")
         equal(logs.look([log], {"full": "expected"}), [], "expected lines")
-        write(f"{time_of} ERROR roster: full, still\n", f"{time_of}  WARN half a line")
+        write(f"{timestamp} ERROR roster: full, still\n", f"{timestamp}  WARN half a line")
         equal(logs.look([log], {}), [], "a late line of the previous check, and an incomplete one")
-        write("\n", f"{time_of} ERROR roster: full\n")
-        expected = [f"n1: {time_of}  WARN half a line", f"n1: {time_of} ERROR roster: full"]
+        write("\n", f"{timestamp} ERROR roster: full\n")
+        expected = [f"n1: {timestamp}  WARN half a line", f"n1: {timestamp} ERROR roster: full"]
         equal(logs.look([log], {}), expected, "lines of the next check")
 
 

@@ -1,6 +1,6 @@
 """Generates the Python stubs from `proto/` at run time.
 
-`pb` contains all messages, enums and stubs of `roster.v1`, regardless of their files. It is empty until `generate` has
+`pb` contains all messages, enums and stubs of `roster.v1`, across all its files. It is empty until `generate` has
 run.
 """
 

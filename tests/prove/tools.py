@@ -13,12 +13,12 @@ from pathlib import Path
 
 from . import go_client
 from .checks import Failed, Skipped, check, equal, http_get, poll, require
-from .client import Node, key, listed, of, record, register
+from .client import Node, key, list_all, record, register, select
 from .cluster import Process, environment, free_port
 from .stubs import pb
 
 RUN_TTL_S = 15.0
-COMPOSE_S = 600
+COMPOSE_TIMEOUT_S = 600
 
 # The child of `roster run`. It listens on its port when the file `go` exists, exits with 7 when `stop` exists, and
 # aborts when `crash` exists. After SIGTERM, it creates the file `terminated`.
@@ -43,10 +43,10 @@ while True:
 """
 
 
-def roster(world, endpoints: str, *words, within_s: float = 20.0) -> subprocess.CompletedProcess:
+def roster(world, endpoints: str, *args, within_s: float = 20.0) -> subprocess.CompletedProcess:
     """Runs a command and waits until it exits."""
     return subprocess.run(
-        [world.binary, *words],
+        [world.binary, *args],
         env=environment(ROSTER_ENDPOINTS=endpoints),
         stdin=subprocess.DEVNULL,
         capture_output=True,
@@ -56,33 +56,33 @@ def roster(world, endpoints: str, *words, within_s: float = 20.0) -> subprocess.
     )
 
 
-class Dev:
+class DevCluster:
     """A running `roster dev --nodes 3`."""
 
     def __init__(self, world):
         self.process = world.process("dev")
         self.process.spawn([world.binary, "dev", "--nodes", "3", "--data-dir", world.folder("dev")])
 
-        def printed():
+        def printed_addresses():
             if not self.process.alive:
                 raise Failed(f"roster dev exited: {self.process.output()[-400:]!r}")
             return self._addresses()
 
-        self.addresses = poll("roster dev prints three endpoints", printed, 30)
+        self.addresses = poll("roster dev prints three endpoints", printed_addresses, 30)
         self.nodes = [Node(f"dev{i}", address) for i, address in enumerate(self.addresses, 1)]
         for node in self.nodes:
-            poll(f"{node.address} answers", lambda n=node: self._answers(n), 30)
+            poll(f"{node.address} responds", lambda n=node: self._serves_reads(n), 30)
 
     def _addresses(self) -> list | None:
         found = list(dict.fromkeys(re.findall(r"127\.0\.0\.1:74\d\d", self.process.output())))
         return found[:3] if len(found) >= 3 else None
 
     @staticmethod
-    def _answers(node) -> bool:
+    def _serves_reads(node) -> bool:
         import grpc
 
         try:
-            listed(node, timeout=2)
+            list_all(node, timeout=2)
         except grpc.RpcError:
             return False
         return True
@@ -99,9 +99,9 @@ class Dev:
         self.process.kill()
 
 
-def dev(world) -> Dev:
+def dev(world) -> DevCluster:
     """Returns the `roster dev` that the checks share."""
-    return world.shared("dev", lambda: Dev(world))
+    return world.shared("dev", lambda: DevCluster(world))
 
 
 @check("dev-runs-three-nodes")
@@ -109,40 +109,54 @@ def dev_runs_three_nodes(world):
     """`roster dev --nodes 3` runs a full cluster in one process."""
     cluster = dev(world)
     n1, n2, n3 = cluster.nodes
-    answer = register(n1, record("dev", "a"), permanent=True)
+    response = register(n1, record("dev", "a"), permanent=True)
     for node in (n2, n3):
-        revision, records = listed(node, of("dev"))
-        require(revision >= answer.header.revision and len(records) == 1, f"{node.address} doesn't list the instance")
+        revision, records = list_all(node, select("dev"))
+        require(revision >= response.header.revision and len(records) == 1, f"{node.address} doesn't list the instance")
     members = n2.cluster.ListMembers(pb.ListMembersRequest()).members
     equal(len(members), 3, "members")
     equal(len({node.status().header.node for node in cluster.nodes}), 3, "different nodes on the three ports")
-    done = roster(world, cluster.endpoints, "cluster", "status")
-    equal(done.returncode, 0, f"exit code of `roster cluster status` ({done.stderr.strip()})")
+    result = roster(world, cluster.endpoints, "cluster", "status")
+    equal(result.returncode, 0, f"exit code of `roster cluster status` ({result.stderr.strip()})")
     for member in members:
-        require(member.name in done.stdout, f"`roster cluster status` doesn't show {member.name}: {done.stdout}")
+        require(member.name in result.stdout, f"`roster cluster status` doesn't show {member.name}: {result.stdout}")
     return f"3 members on {cluster.endpoints}"
 
 
 @check("commands-have-documented-output")
 def commands_have_documented_output(world):
-    """The commands have the documented output and exit codes, and end when their output pipe is closed."""
+    """The commands have the documented output and exit codes, and exit when their output pipe is closed."""
     cluster = dev(world)
 
-    def run(code: int, *words, contains: str = ""):
-        result = roster(world, cluster.endpoints, *words)
-        shown = f"`roster {' '.join(words)}`: {result.stdout.strip()[-150:]!r} {result.stderr.strip()[-150:]!r}"
-        equal(result.returncode, code, f"exit code of {shown}")
-        require(contains in result.stdout, f"{shown} lacks {contains!r}")
+    def run(code: int, *args, contains: str = ""):
+        result = roster(world, cluster.endpoints, *args)
+        description = f"`roster {' '.join(args)}`: {result.stdout.strip()[-150:]!r} {result.stderr.strip()[-150:]!r}"
+        equal(result.returncode, code, f"exit code of {description}")
+        require(contains in result.stdout, f"{description} lacks {contains!r}")
         return result
 
-    run(0, "register", "cli", "--id", "a", "--address", "10.1.2.3", "--port", "http=8080/tcp", "--permanent",
-        "--tag", "x", "--meta", "k=v")
+    run(
+        0,
+        "register",
+        "cli",
+        "--id",
+        "a",
+        "--address",
+        "10.1.2.3",
+        "--port",
+        "http=8080/tcp",
+        "--permanent",
+        "--tag",
+        "x",
+        "--meta",
+        "k=v",
+    )
     run(0, "list", "cli", contains="10.1.2.3")
     run(0, "list", "cli", "-o", "wide")
-    answer = json.loads(run(0, "list", "cli", "-o", "json").stdout)
-    instance = answer["instances"][0]
+    response = json.loads(run(0, "list", "cli", "-o", "json").stdout)
+    instance = response["instances"][0]
     equal((instance["key"]["id"], instance["status"], instance["weight"]), ("a", "UP", 100), "JSON of an instance")
-    equal(type(answer["header"]["revision"]), str, "type of a 64-bit number in JSON")
+    equal(type(response["header"]["revision"]), str, "type of a 64-bit number in JSON")
     require("leaseId" in instance and "zone" in instance, "the JSON lacks a field with its default value")
     run(0, "get", "cli/a", contains="a")
     run(0, "update", "cli", "a", "--weight", "7", "--tag", "+y", "--tag", "-x", "--meta", "k-")
@@ -158,17 +172,17 @@ def commands_have_documented_output(world):
     run(1, "get", "cli", "a")
     run(2, "no-such-command")
     run(2, "register", "cli", "--ttl", "soon")
-    refused = roster(world, cluster.endpoints, "get", "cli", "a", "-o", "json")
-    error = json.loads(refused.stderr)
+    not_found = roster(world, cluster.endpoints, "get", "cli", "a", "-o", "json")
+    error = json.loads(not_found.stderr)
     equal((error["code"], error["reason"]), ("NOT_FOUND", "INSTANCE_NOT_FOUND"), "the error as JSON")
     require({"message", "outcome", "details"} <= error.keys(), f"the error object has {sorted(error)}")
     unreachable = roster(world, f"127.0.0.1:{free_port()}", "list", "cli", "--timeout", "3s")
     equal(unreachable.returncode, 3, f"exit code without a connection ({unreachable.stderr.strip()})")
-    closed_pipe(world, cluster)
+    check_closed_pipe(world, cluster)
     return "15 commands, exit codes 0, 1, 2, 3"
 
 
-def closed_pipe(world, cluster) -> None:
+def check_closed_pipe(world, cluster) -> None:
     """When the output pipe is closed, `roster watch` exits without an error as soon as it prints something."""
     register(cluster.nodes[0], record("pipe", "0"), permanent=True)
     pipe = subprocess.Popen(
@@ -181,12 +195,12 @@ def closed_pipe(world, cluster) -> None:
     )
     count = iter(range(1, 10_000))
 
-    def ended():
+    def has_exited():
         register(cluster.nodes[0], record("pipe", f"{next(count)}"), permanent=True)
         return pipe.poll() is not None
 
     try:
-        poll("`roster watch | head -n 1` ends", ended, 10)
+        poll("`roster watch | head -n 1` ends", has_exited, 10)
         equal(pipe.stderr.read(), "", "standard error after the pipe was closed")
     finally:
         if pipe.poll() is None:
@@ -197,19 +211,19 @@ def closed_pipe(world, cluster) -> None:
 def dev_exits_after_sigint(world):
     """`roster dev` exits with 0 after Ctrl-C (SIGINT)."""
     cluster = dev(world)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     cluster.process.signal(signal.SIGINT)
     code = cluster.process.wait(15)
-    took = time.monotonic() - begun
+    elapsed = time.monotonic() - started_at
     output = cluster.process.output()
     world.forget("dev")
     equal(code, 0, f"exit code ({output[-200:]!r})")
     require("panicked at" not in output, "the process panicked")
-    return f"exit 0 after {took:.2f} s"
+    return f"exit 0 after {elapsed:.2f} s"
 
 
-class Run:
-    """A running `roster run` with the child above."""
+class RunProcess:
+    """A `roster run` process that supervises the `CHILD` script."""
 
     def __init__(self, world, endpoints: str, name: str, *flags):
         self.folder = world.folder(f"run-{name}")
@@ -223,9 +237,9 @@ class Run:
             environment(ROSTER_ENDPOINTS=endpoints),
         )
 
-    def tell_child(self, word: str) -> None:
-        """Creates one of the files to which the child reacts."""
-        (self.folder / word).touch()
+    def tell_child(self, command: str) -> None:
+        """Sends the child a command by creating the file with that name."""
+        (self.folder / command).touch()
 
     def child(self, within_s: float = 15.0) -> int:
         """Waits until the child is running, and returns its process id."""
@@ -234,47 +248,50 @@ class Run:
 
     def record(self, node):
         """Returns the instance, or None if it isn't registered."""
-        return listed(node, of(self.service))[1].get(("default", self.service, "r"))
+        return list_all(node, select(self.service))[1].get(("default", self.service, "r"))
 
-    def registered_again(self, node, held) -> float:
-        """Waits until the instance has another lease than `held`. Returns how long that took."""
-        begun = time.monotonic()
+    def wait_reregistered(self, node, previous) -> float:
+        """Waits until the instance has a different lease from `previous`. Returns the elapsed time."""
+        started_at = time.monotonic()
 
-        def again():
+        def has_new_lease():
             record = self.record(node)
-            return record is not None and record.lease_id != held.lease_id
+            return record is not None and record.lease_id != previous.lease_id
 
-        poll("the instance is registered again", again, RUN_TTL_S)
-        return time.monotonic() - begun
+        poll("the instance is registered again", has_new_lease, RUN_TTL_S)
+        return time.monotonic() - started_at
 
     def status(self, node) -> str:
         """Returns the status of the instance, or `absent`."""
         instance = self.record(node)
         return "absent" if instance is None else pb.Instance.Status.Name(instance.status)
 
-    def becomes(self, node, status: str, within_s: float = 10.0) -> float:
-        """Waits until the instance has a status. Returns how long that took."""
-        begun = time.monotonic()
-        poll(f"{self.service} becomes {status} ({self.process.output()[-200:]!r})",
-             lambda: self.status(node) == status, within_s)
-        return time.monotonic() - begun
+    def wait_for_status(self, node, status: str, within_s: float = 10.0) -> float:
+        """Waits until the instance has the given status. Returns how long that took."""
+        started_at = time.monotonic()
+        poll(
+            f"{self.service} becomes {status} ({self.process.output()[-200:]!r})",
+            lambda: self.status(node) == status,
+            within_s,
+        )
+        return time.monotonic() - started_at
 
-    def up(self, node) -> "Run":
+    def bring_up(self, node) -> "RunProcess":
         """Waits for STARTING, makes the child listen, and waits for UP."""
-        self.becomes(node, "STARTING")
+        self.wait_for_status(node, "STARTING")
         self.tell_child("go")
-        self.becomes(node, "UP")
+        self.wait_for_status(node, "UP")
         return self
 
-    def gone(self, node, code: int) -> float:
+    def assert_deregistered(self, node, code: int) -> float:
         """Verifies that `roster run` exits with this code, and has deregistered the instance instead of letting it
         expire."""
-        begun = time.monotonic()
+        started_at = time.monotonic()
         equal(self.process.wait(10), code, f"exit code ({self.process.output()[-200:]!r})")
-        self.becomes(node, "absent", 2.0)
-        return time.monotonic() - begun
+        self.wait_for_status(node, "absent", 2.0)
+        return time.monotonic() - started_at
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kills `roster run` and its child."""
         self.process.kill()
         file = self.folder / "pid"
@@ -288,11 +305,11 @@ class Run:
 def with_run(world, name: str, scenario, *flags, endpoints=None):
     """Runs a scenario with `roster run` on the healthy cluster."""
     cluster = world.healthy()
-    run = Run(world, endpoints or cluster.endpoints, name, *flags)
+    run = RunProcess(world, endpoints or cluster.endpoints, name, *flags)
     try:
         return scenario(run, cluster.nodes[2])
     finally:
-        run.end()
+        run.kill()
 
 
 @check("run-deregisters-when-child-exits")
@@ -300,9 +317,9 @@ def run_deregisters_when_child_exits(world):
     """The instance is STARTING, then UP when its port accepts connections, and is deregistered when the child exits."""
 
     def scenario(run, node):
-        run.up(node)
+        run.bring_up(node)
         run.tell_child("stop")
-        return f"STARTING, UP, deregistered {run.gone(node, 7) * 1000:.0f} ms after exit 7"
+        return f"STARTING, UP, deregistered {run.assert_deregistered(node, 7) * 1000:.0f} ms after exit 7"
 
     return with_run(world, "ends", scenario)
 
@@ -312,9 +329,9 @@ def run_deregisters_when_child_crashes(world):
     """The instance is deregistered immediately when the child crashes with SIGABRT."""
 
     def scenario(run, node):
-        run.up(node)
+        run.bring_up(node)
         run.tell_child("crash")
-        return f"deregistered after {run.gone(node, 128 + signal.SIGABRT) * 1000:.0f} ms, exit 134"
+        return f"deregistered after {run.assert_deregistered(node, 128 + signal.SIGABRT) * 1000:.0f} ms, exit 134"
 
     return with_run(world, "crashes", scenario)
 
@@ -324,9 +341,9 @@ def run_deregisters_when_child_is_killed(world):
     """The instance is deregistered immediately when the child is killed with SIGKILL."""
 
     def scenario(run, node):
-        run.up(node)
+        run.bring_up(node)
         os.kill(run.child(), signal.SIGKILL)
-        return f"deregistered after {run.gone(node, 128 + signal.SIGKILL) * 1000:.0f} ms, exit 137"
+        return f"deregistered after {run.assert_deregistered(node, 128 + signal.SIGKILL) * 1000:.0f} ms, exit 137"
 
     return with_run(world, "killed", scenario)
 
@@ -336,11 +353,11 @@ def run_forwards_sigterm(world):
     """`roster run` forwards SIGTERM to the child, and deregisters the instance after the child has exited."""
 
     def scenario(run, node):
-        run.up(node)
+        run.bring_up(node)
         run.process.signal(signal.SIGTERM)
-        took = run.gone(node, 0)
+        elapsed = run.assert_deregistered(node, 0)
         require((run.folder / "terminated").exists(), "the child received no SIGTERM")
-        return f"the child received SIGTERM, exit 0, deregistered after {took * 1000:.0f} ms"
+        return f"the child received SIGTERM, exit 0, deregistered after {elapsed * 1000:.0f} ms"
 
     return with_run(world, "signal", scenario)
 
@@ -350,12 +367,12 @@ def run_instance_expires_when_run_is_killed(world):
     """If `roster run` itself is killed, the instance expires after its TTL."""
 
     def scenario(run, node):
-        run.up(node)
+        run.bring_up(node)
         run.process.kill()
-        took = run.becomes(node, "absent", 5.0)
+        elapsed = run.wait_for_status(node, "absent", 5.0)
         # The last renewal was before the kill, so the instance must be removed within TTL + 1 s.
-        require(took <= 3.5, f"removed only after {took:.2f} s")
-        return f"removed after {took:.2f} s with a TTL of 2 s"
+        require(elapsed <= 3.5, f"removal took {elapsed:.2f} s")
+        return f"removed after {elapsed:.2f} s with a TTL of 2 s"
 
     return with_run(world, "itself", scenario, "--ttl", "2s")
 
@@ -365,64 +382,67 @@ def run_registers_again_after_lost_lease(world):
     """`roster run` registers the instance again after its lease was revoked."""
 
     def scenario(run, node):
-        run.up(node)
-        held = run.record(node)
-        node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=held.lease_id))
-        took = run.registered_again(node, held)
-        run.becomes(node, "UP")
+        run.bring_up(node)
+        previous = run.record(node)
+        node.leases.RevokeLease(pb.RevokeLeaseRequest(lease_id=previous.lease_id))
+        elapsed = run.wait_reregistered(node, previous)
+        run.wait_for_status(node, "UP")
         run.tell_child("stop")
-        run.gone(node, 7)
-        return f"registered again after {took:.2f} s"
+        run.assert_deregistered(node, 7)
+        return f"registered again after {elapsed:.2f} s"
 
     return with_run(world, "lost", scenario, "--ttl", "3s")
 
 
 @check("run-registers-again-after-long-pause")
 def run_registers_again_after_long_pause(world):
-    """`roster run` is paused until the instance has expired. When it continues, it registers the instance with a new
+    """`roster run` is paused until the instance has expired. When it resumes, it registers the instance with a new
     lease."""
 
     def scenario(run, node):
-        run.up(node)
-        held = run.record(node)
+        run.bring_up(node)
+        previous = run.record(node)
         run.process.signal(signal.SIGSTOP)
         try:
-            removed = run.becomes(node, "absent", 5.0)
-            lost = listed(node, of(run.service))[0]
+            removal_s = run.wait_for_status(node, "absent", 5.0)
+            removed_revision = list_all(node, select(run.service))[0]
         finally:
             run.process.signal(signal.SIGCONT)
-        took = run.registered_again(node, held)
-        back = run.record(node)
-        require(back.create_revision > lost, f"created at {back.create_revision}, but it was already removed at {lost}")
-        run.becomes(node, "UP")
+        elapsed = run.wait_reregistered(node, previous)
+        recreated = run.record(node)
+        require(
+            recreated.create_revision > removed_revision,
+            f"created at {recreated.create_revision}, but it was already removed at {removed_revision}",
+        )
+        run.wait_for_status(node, "UP")
         run.tell_child("stop")
-        run.gone(node, 7)
-        return f"removed {removed:.2f} s after the pause began, registered again {took:.2f} s after it ended"
+        run.assert_deregistered(node, 7)
+        return f"removed {removal_s:.2f} s after the pause began, registered again {elapsed:.2f} s after it ended"
 
     return with_run(world, "stopped", scenario, "--ttl", "3s")
 
 
 @check("run-starts-child-without-registry")
 def run_starts_child_without_registry(world):
-    """The child starts without a registry, and is registered when there is one. With `--require`, `roster run` fails
-    instead."""
+    """If the registry is down, the child still starts and is registered once the registry is up. With `--require`,
+    `roster run` fails instead."""
     cluster = world.cluster("away")
-    run = Run(world, cluster.endpoints, "away")
-    require_run = Run(world, cluster.endpoints, "require", "--require", "--timeout", "3s")
+    run = RunProcess(world, cluster.endpoints, "away")
+    require_run = RunProcess(world, cluster.endpoints, "require", "--require", "--timeout", "3s")
     try:
         run.child()
         run.tell_child("go")
         code = require_run.process.wait(20)
-        require(code != 0, "exit code 0 with --require, but without a registry")
+        require(code != 0, "--require exited with 0 although the registry was down")
         require(not (require_run.folder / "pid").exists(), "--require started the child without a registry")
         cluster.start()
-        took = run.becomes(cluster.nodes[1], "UP", 15)
+        elapsed = run.wait_for_status(cluster.nodes[1], "UP", 15)
         run.tell_child("stop")
-        run.gone(cluster.nodes[1], 7)
-        return f"registered {took:.2f} s after the cluster was ready; --require exits {code}"
+        run.assert_deregistered(cluster.nodes[1], 7)
+        return f"registered {elapsed:.2f} s after the cluster was ready; --require exits {code}"
     finally:
-        run.end()
-        require_run.end()
+        run.kill()
+        require_run.kill()
         cluster.close()
 
 
@@ -454,19 +474,21 @@ def run_registers_http_servers(world):
                 cwd=world.root,
             )
             runs.append((process, port))
-        poll("all three are UP", lambda: len(listed(node, of("web", serving=True))[1]) == 3, 15)
+        poll("all three are UP", lambda: len(list_all(node, select("web", serving=True))[1]) == 3, 15)
         resolved = roster(world, cluster.endpoints, "resolve", "web").stdout.split()
         equal(sorted(resolved), sorted(f"127.0.0.1:{port}" for _, port in runs), "`roster resolve`")
         for address in resolved:
             with http_get(f"http://{address}/") as response:
                 equal(response.status, 200, f"GET http://{address}/")
         runs[0][0].kill()
-        begun = time.monotonic()
-        poll("the killed server is removed", lambda: len(listed(node, of("web"))[1]) == 2, 5)
-        took = time.monotonic() - begun
-        gone = key("web", "w0").id
-        require(all(name[2] != gone for name in listed(node, of("web"))[1]), "the wrong instance was removed")
-        return f"3 servers reached with `roster resolve`, the killed one was removed after {took:.2f} s"
+        started_at = time.monotonic()
+        poll("the killed server is removed", lambda: len(list_all(node, select("web"))[1]) == 2, 5)
+        elapsed = time.monotonic() - started_at
+        killed_id = key("web", "w0").id
+        require(
+            all(name[2] != killed_id for name in list_all(node, select("web"))[1]), "the wrong instance was removed"
+        )
+        return f"3 servers reached with `roster resolve`, the killed one was removed after {elapsed:.2f} s"
     finally:
         for process, port in runs:
             process.signal(signal.SIGTERM)
@@ -476,10 +498,10 @@ def run_registers_http_servers(world):
                     process.wait(10)
                 except Failed:
                     process.kill()
-        end_listener(runs[0][1] if runs else 0)
+        kill_listener(runs[0][1] if runs else 0)
 
 
-def end_listener(port: int) -> None:
+def kill_listener(port: int) -> None:
     """Kills the server that still listens on this port after its `roster run` was killed."""
     from .links import owns_socket
 
@@ -495,15 +517,15 @@ def end_listener(port: int) -> None:
                 os.kill(int(entry.name), signal.SIGKILL)
 
 
-@check("compose-cluster-works", limit_s=COMPOSE_S + 30)
+@check("compose-cluster-works", limit_s=COMPOSE_TIMEOUT_S + 30)
 def compose_cluster_works(world):
-    """The compose cluster starts, survives the loss of its leader, and keeps its data during a restart."""
+    """The compose cluster starts, survives the loss of its leader, and keeps its data across a restart."""
     script = world.checkout / "scripts" / "compose-test"
     if not script.exists():
         raise Skipped("needs scripts/compose-test")
     process = world.process("compose")
     process.spawn([script], {**environment(), "ROSTER_BIN": world.binary}, cwd=world.checkout)
-    code = process.wait(COMPOSE_S)
+    code = process.wait(COMPOSE_TIMEOUT_S)
     lines = process.output().strip().splitlines() or [""]
     if code == 77:
         raise Skipped(lines[-1])

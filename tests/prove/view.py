@@ -1,9 +1,9 @@
 """Checks what a watcher receives.
 
-`View` applies the messages of a watch like a client, and fails at the first one that no correct server sends: for
-example, a step that goes back or is repeated, the removal of an unknown instance, a new instance without the removal of
-the old one, or an unexpected snapshot. It can also return its state at an earlier revision, which must equal a list at
-that revision. This comparison finds gaps that no single message shows.
+`View` applies watch messages as a client would, and fails on any message that a correct server could not have sent: an
+out-of-order or duplicate step, the removal of an unknown instance, an instance re-created without a removal, or an
+unexpected snapshot. It can also reconstruct its state at an earlier revision. Comparing that state with a list at the
+same revision reveals gaps that no single message would show.
 
 `Watcher` feeds a view from one node. It resumes after the last position whenever the stream ends.
 """
@@ -18,11 +18,11 @@ from dataclasses import dataclass
 import grpc
 
 from .checks import Failed, poll
-from .client import Node, Refusal, everything, key_of, listed, refusal_of, refusal_of_status
+from .client import Node, Refusal, key_of, list_all, refusal_of, refusal_of_status, select_all
 from .stubs import pb
 
 # The number of steps that a view can undo.
-STEPS_KEPT = 50_000
+MAX_UNDO_STEPS = 50_000
 
 
 @dataclass
@@ -46,12 +46,12 @@ class View:
         self.steps = self.coalesced = self.snapshots = self.progress = 0
         self.resets: list = []
         self._floor = 0  # the revision before the oldest kept step
-        self._kept: deque = deque(maxlen=STEPS_KEPT)
+        self._undo_log: deque = deque(maxlen=MAX_UNDO_STEPS)
         self._staged = None  # (kind, reset, [change]) of an incomplete step
         self._lock = threading.Lock()
 
     def begin_stream(self) -> None:
-        """Discards the incomplete step of the last stream, because a new one begins."""
+        """Prepares for a new stream by discarding any incomplete step from the previous one."""
         with self._lock:
             self._staged = None
             self.ended = None
@@ -70,16 +70,16 @@ class View:
             if kind == "CANCELED":
                 self.ended = refusal_of_status(message.status)
             elif kind == "PROGRESS":
-                self._take_progress(message)
+                self._apply_progress(message)
             elif kind in ("SNAPSHOT", "CHANGES"):
-                self._take_part(kind, message)
+                self._apply_part(kind, message)
             else:
                 self._fail(f"a message of kind {kind}")
 
     def _fail(self, text: str):
         raise Failed(f"{self.name} at revision {self.revision}: {text}")
 
-    def _take_progress(self, message) -> None:
+    def _apply_progress(self, message) -> None:
         if message.changes or message.more:
             self._fail("PROGRESS with changes or more")
         if self._staged is not None:
@@ -87,13 +87,13 @@ class View:
         if not message.HasField("position"):
             self._fail("PROGRESS without a position")
         if self.revision is not None and message.position.revision < self.revision:
-            self._fail(f"PROGRESS back to {message.position.revision}")
+            self._fail(f"PROGRESS went back to {message.position.revision}")
         self.progress += 1
         # The position doesn't apply to a view that has no snapshot yet.
         if self.revision is not None:
             self.revision = message.position.revision
 
-    def _take_part(self, kind: str, message) -> None:
+    def _apply_part(self, kind: str, message) -> None:
         if self._staged is None:
             reset = pb.Reset.Reason.Name(message.reset.reason) if message.HasField("reset") else ""
             self._staged = (kind, reset, [])
@@ -111,15 +111,15 @@ class View:
             self._fail(f"position {message.position.revision} differs from header {message.header.revision}")
         self._staged = None
         if kind == "SNAPSHOT":
-            self._take_snapshot(reset, changes, message.position)
+            self._apply_snapshot(reset, changes, message.position)
         else:
-            self._take_step(changes, message.position.revision)
+            self._apply_step(changes, message.position.revision)
 
-    def _take_snapshot(self, reset: str, changes, position) -> None:
+    def _apply_snapshot(self, reset: str, changes, position) -> None:
         if self.revision is not None and not reset:
-            self._fail("a snapshot without a reset, though there is a view")
+            self._fail("a second snapshot without a reset reason")
         if self.revision is not None and reset != "OTHER_CLUSTER" and position.revision < self.revision:
-            self._fail(f"a snapshot of {position.revision}, which is older")
+            self._fail(f"a snapshot at older revision {position.revision}")
         records = {}
         for change in changes:
             if change.kind != pb.Change.PUT:
@@ -135,20 +135,19 @@ class View:
             self.resets.append(reset)
         self.records, self.revision, self.cluster_id = records, position.revision, position.cluster_id
         self._floor = position.revision
-        self._kept.clear()
+        self._undo_log.clear()
 
-    def _take_step(self, changes, after: int) -> None:
+    def _apply_step(self, changes, after: int) -> None:
         before = self.revision
         if before is None:
             self._fail("changes before the first snapshot")
         if not changes and after == before:
             return  # a resumed watch starts with a message, even if nothing has changed
         if after <= before:
-            self._fail(f"a step to revision {after}, which is not later")
-        # A step over several revisions may be coalesced. It omits instances that were added and removed, and only its
-        # last revision is a state that existed. (It may also be a single change between grants of leases, which watches
-        # omit.)
-        several = after != before + 1
+            self._fail(f"a step to revision {after} doesn't advance the view")
+        # A step that spans several revisions may be coalesced and omit intermediate changes, so some checks are
+        # relaxed. (It may also span revisions that watches don't report, such as lease grants.)
+        multi_revision = after != before + 1
         last, seen, undo = before, set(), []
         for change in changes:
             if not before < change.revision <= after:
@@ -161,29 +160,29 @@ class View:
                 self._fail(f"{name} twice in the step to {after}")
             seen.add(name)
             undo.append((name, self.records.get(name)))
-            self._take_change(name, change, several)
+            self._apply_change(name, change, multi_revision)
         self.steps += 1
         self.coalesced += len({change.revision for change in changes}) > 1
         self.revision = after
-        if len(self._kept) == STEPS_KEPT:
-            self._floor = self._kept[0].after
-        self._kept.append(Step(before, after, undo))
+        if len(self._undo_log) == MAX_UNDO_STEPS:
+            self._floor = self._undo_log[0].after
+        self._undo_log.append(Step(before, after, undo))
 
-    def _take_change(self, name: tuple, change, several: bool) -> None:
-        held = self.records.get(name)
+    def _apply_change(self, name: tuple, change, multi_revision: bool) -> None:
+        existing = self.records.get(name)
         if change.kind == pb.Change.REMOVE:
-            if held is None and not several:
-                self._fail(f"a removal of {name}, which is not there")
+            if existing is None and not multi_revision:
+                self._fail(f"a removal of unknown instance {name}")
             self.records.pop(name, None)
         elif change.kind == pb.Change.PUT:
             put = change.instance
-            if held is not None and put.mod_revision <= held.mod_revision:
-                self._fail(f"{name} of revision {put.mod_revision} after {held.mod_revision}")
-            if held is not None and put.create_revision != held.create_revision and not several:
+            if existing is not None and put.mod_revision <= existing.mod_revision:
+                self._fail(f"{name} of revision {put.mod_revision} after {existing.mod_revision}")
+            if existing is not None and put.create_revision != existing.create_revision and not multi_revision:
                 self._fail(f"{name} was created again at {put.create_revision} without a removal")
-            if held is None and put.create_revision != put.mod_revision and not several:
-                # This is only possible if an instance starts to match a selector. Here, the selector matches
-                # everything.
+            if existing is None and put.create_revision != put.mod_revision and not multi_revision:
+                # This would be valid if an update made the instance match the selector, but views don't filter on
+                # mutable fields.
                 self._fail(f"{name} was created at {put.create_revision}, but first shown at {put.mod_revision}")
             self.records[name] = put
         else:
@@ -196,7 +195,7 @@ class View:
             if self.revision is None or revision > self.revision or revision < self._floor:
                 return None
             records = dict(self.records)
-            for step in reversed(self._kept):
+            for step in reversed(self._undo_log):
                 if step.after <= revision:
                     break
                 if step.before < revision:
@@ -211,13 +210,13 @@ class View:
             return records
 
 
-def difference(seen: dict, wanted: dict) -> str:
-    """Describes the difference of two sets of records in one line, which is empty if they are equal."""
+def difference(seen: dict, expected: dict) -> str:
+    """Describes the difference between two sets of records in one line, which is empty if they are equal."""
     parts = []
-    missing = sorted(wanted.keys() - seen.keys())
-    extra = sorted(seen.keys() - wanted.keys())
-    other = sorted(name for name in wanted.keys() & seen.keys() if wanted[name] != seen[name])
-    for label, names in (("missing", missing), ("extra", extra), ("different", other)):
+    missing = sorted(expected.keys() - seen.keys())
+    extra = sorted(seen.keys() - expected.keys())
+    different = sorted(name for name in expected.keys() & seen.keys() if expected[name] != seen[name])
+    for label, names in (("missing", missing), ("extra", extra), ("different", different)):
         if names:
             parts.append(f"{len(names)} {label}, first {'/'.join(names[0])}")
     return "; ".join(parts)
@@ -242,7 +241,7 @@ class Watcher(threading.Thread):
     def run(self):
         while not self._stopped.is_set():
             try:
-                self._one_stream()
+                self._run_stream()
             except Failed as failed:
                 self.failure = failed
                 return
@@ -251,8 +250,8 @@ class Watcher(threading.Thread):
                     self.ends.append((time.monotonic(), refusal_of(error)))
             self._stopped.wait(0.05)
 
-    def _one_stream(self) -> None:
-        request = pb.WatchRequest(selector=everything() if self.selector is None else self.selector)
+    def _run_stream(self) -> None:
+        request = pb.WatchRequest(selector=select_all() if self.selector is None else self.selector)
         position = self.view.position()
         if position is not None:
             request.after.CopyFrom(position)
@@ -276,7 +275,7 @@ class Watcher(threading.Thread):
             self._call.cancel()
         self.join(5)
 
-    def sound(self) -> None:
+    def raise_if_failed(self) -> None:
         """Fails if the view has found an error."""
         if self.failure is not None:
             raise self.failure
@@ -285,31 +284,31 @@ class Watcher(threading.Thread):
         """Waits until the view is complete through a revision."""
 
         def reached():
-            self.sound()
+            self.raise_if_failed()
             return self.view.revision is not None and self.view.revision >= revision
 
         poll(f"{self.view.name} reaches revision {revision} (it is at {self.view.revision})", reached, within_s)
 
-    def equals_list(self, source: Node, within_s: float = 20.0) -> int:
+    def assert_matches_list(self, source: Node, within_s: float = 20.0) -> int:
         """Verifies that the view equals a list from `source` at the same revision, and returns the revision. If the
         revision is inside a step, a new list is requested."""
-        selector = everything() if self.selector is None else self.selector
+        selector = select_all() if self.selector is None else self.selector
 
-        def compared():
-            self.sound()
-            revision, wanted = listed(source, selector)
+        def try_compare():
+            self.raise_if_failed()
+            revision, expected = list_all(source, selector)
             self.wait_revision(revision)
             seen = self.view.at(revision)
             if seen is None:
                 return None
-            text = difference(seen, wanted)
+            text = difference(seen, expected)
             if text:
                 self.failure = Failed(f"{self.view.name} differs from the list at revision {revision}: {text}")
-                self.sound()
+                self.raise_if_failed()
             return (revision,)
 
         try:
-            return poll(f"{self.view.name} equals a list", compared, within_s)[0]
+            return poll(f"{self.view.name} equals a list", try_compare, within_s)[0]
         except Failed:
-            self.sound()
+            self.raise_if_failed()
             raise
