@@ -6,14 +6,17 @@
 ROSTER_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 ROSTER_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/roster
 
+# locked_version CRATE: prints the crate's version in Cargo.lock.
+locked_version() { sed -n '/^name = "'"$1"'"$/{n;s/^version = "\(.*\)"$/\1/p}' "$ROSTER_ROOT/Cargo.lock"; }
+
 # Build outside the checkout, so that a fresh clone doesn't have to rebuild all dependencies.
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-${ROSTER_TARGET_DIR:-$ROSTER_CACHE/target}}
 
 # scripts/rocksdb compiles RocksDB once for all profiles, and again if that script or the compiler changes. The compiler
 # may not be installed yet.
-ROCKSDB_SYS_VERSION=$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = "\(.*\)"$/\1/p}' "$ROSTER_ROOT/Cargo.lock")
+ROCKSDB_SYS_VERSION=$(locked_version librocksdb-sys)
 ROCKSDB_BUILD=$({ cat "$ROSTER_ROOT/scripts/rocksdb"; "${CXX:-g++}" --version 2>/dev/null || true; } | cksum | cut -d' ' -f1)
-export ROCKSDB_SYS_VERSION ROCKSDB_LIB_DIR=$ROSTER_CACHE/rocksdb-$ROCKSDB_SYS_VERSION-$ROCKSDB_BUILD ROCKSDB_STATIC=1
+export ROCKSDB_LIB_DIR=$ROSTER_CACHE/rocksdb-$ROCKSDB_SYS_VERSION-$ROCKSDB_BUILD ROCKSDB_STATIC=1
 
 # rustup installs cargo here, but shells opened before the installation don't have it in their PATH.
 case ":$PATH:" in
