@@ -133,7 +133,7 @@ impl Node {
             parts,
         }));
         let (tasks, pins, hub) = (&node.0.tasks, node.0.pins.clone(), node.hub().clone());
-        let evict_pins = async move { pins.evict_periodically(|| hub.view().state.replaced_bytes()).await };
+        let evict_pins = async move { pins.evict_periodically(|| hub.view().state.clone()).await };
         tasks.spawn(proposer_task.run(node.stopping()));
         tasks.spawn(RenewalMerger::run(node.clone(), renewal_queue));
         tasks.spawn(Barrier::run(node.clone(), read_queue));

@@ -66,16 +66,18 @@ impl Pins {
     }
 
     /// Periodically drops the pins that have expired or keep too many old records alive. Never returns.
-    pub(super) async fn evict_periodically(&self, replaced_bytes: impl Fn() -> u64) {
+    pub(super) async fn evict_periodically(&self, live_state: impl Fn() -> State) {
         loop {
             tokio::time::sleep(EVICT_INTERVAL).await;
-            let replaced_bytes = replaced_bytes();
+            let live_state = live_state();
             let pins = &mut self.0.lock().pins;
             pins.retain(|pin| pin.expires_at > Instant::now());
-            let mut lease_bytes = 0;
-            let within_limit = pins.iter().rev().take_while(|pin| {
-                lease_bytes += pin.state.lease_count() as u64 * LEASE_BYTES;
-                lease_bytes + replaced_bytes.saturating_sub(pin.state.replaced_bytes()) <= PINNED_MAX_BYTES
+            // Charge each pin only for the records that the next newer state doesn't already keep alive.
+            let (mut total_bytes, mut newer) = (0, &live_state);
+            let within_limit = pins.iter().rev().take_while(|&pin| {
+                total_bytes += pin.state.unshared_bytes(newer) + pin.state.lease_count() as u64 * LEASE_BYTES;
+                newer = &pin.state;
+                total_bytes <= PINNED_MAX_BYTES
             });
             let excess = pins.len() - within_limit.count();
             pins.drain(..excess);
@@ -86,10 +88,28 @@ impl Pins {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{
+        model::{Hold, InstanceSpec, Text},
+        registry::fixture::{RegistryHarness, spec},
+    };
+
+    /// Creates or replaces `count` records, each with an estimated size of 1 MiB, and returns the new state.
+    fn write_records(harness: &mut RegistryHarness, count: usize, weight: u32) -> State {
+        let version = Text::from("x".repeat(512 << 10));
+        for id in 0..count {
+            let record = InstanceSpec {
+                version: version.clone(),
+                weight,
+                ..spec(&format!("api/{id}"))
+            };
+            harness.register(record, Hold::Permanent).unwrap();
+        }
+        harness.registry.state().clone()
+    }
 
     /// Runs the eviction for some time, and returns the number of pins that remain.
-    async fn evict_for(pins: &Pins, duration: Duration, replaced_bytes: u64) -> usize {
-        let eviction = pins.evict_periodically(|| replaced_bytes);
+    async fn evict_for(pins: &Pins, duration: Duration, live_state: &State) -> usize {
+        let eviction = pins.evict_periodically(|| live_state.clone());
         tokio::time::timeout(duration, eviction).await.unwrap_err();
         pins.0.lock().pins.len()
     }
@@ -98,18 +118,44 @@ mod tests {
     async fn unused_pins_expire() {
         let pins = Pins::default();
         let (first, second) = (pins.pin(State::default()), pins.pin(State::default()));
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2, 0).await, 2);
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2, &State::default()).await, 2);
         assert!(pins.get(second).is_some(), "reading a page restarts the timeout");
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, 0).await, 1);
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, &State::default()).await, 1);
         assert!(pins.get(first).is_none());
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT, 0).await, 0);
+        assert_eq!(evict_for(&pins, PIN_TIMEOUT, &State::default()).await, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn replaced_records_evict_a_pin() {
+    async fn replaced_records_evict_the_oldest_pin() {
+        let (pins, mut harness) = (Pins::default(), RegistryHarness::default());
+        let oldest = pins.pin(write_records(&mut harness, 200, 1));
+        let state = write_records(&mut harness, 200, 2);
+        pins.pin(state.clone());
+        pins.pin(state.clone());
+        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, &state).await, 3);
+
+        let state = write_records(&mut harness, 200, 3);
+        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, &state).await, 2);
+        assert!(pins.get(oldest).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_pin_survives_many_writes() {
+        let (pins, mut harness) = (Pins::default(), RegistryHarness::default());
+        pins.pin(write_records(&mut harness, 10, 1));
+        for weight in 2..50 {
+            write_records(&mut harness, 10, weight);
+        }
+        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, harness.registry.state()).await, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn installed_snapshot_evicts_a_large_pin() {
         let pins = Pins::default();
-        pins.pin(State::default());
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, PINNED_MAX_BYTES).await, 1);
-        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, PINNED_MAX_BYTES + 1).await, 0);
+        let pinned = write_records(&mut RegistryHarness::default(), 300, 1);
+        let mut restored = write_records(&mut RegistryHarness::default(), 300, 1);
+        restored.supersede(&pinned);
+        pins.pin(pinned);
+        assert_eq!(evict_for(&pins, 2 * EVICT_INTERVAL, &restored).await, 0);
     }
 }

@@ -205,10 +205,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // never contains the snapshot together with entries that contradict it.
         self.log.sync().await?;
         let fatal = self.log.fatal.clone();
-        let (file, state) = blocking::run(move || snapshot.install(&fatal)).await??;
+        let (file, mut state) = blocking::run(move || snapshot.install(&fatal)).await??;
         self.check_format(&state)?;
         tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
 
+        state.supersede(self.registry.state());
         self.registry = Registry::from_state(state.clone());
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

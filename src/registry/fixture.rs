@@ -27,7 +27,7 @@ pub(super) fn key(text: &str) -> InstanceKey {
     )
 }
 
-pub(super) fn spec(text: &str) -> InstanceSpec {
+pub(crate) fn spec(text: &str) -> InstanceSpec {
     InstanceSpec {
         key: key(text),
         address: "10.0.0.7".into(),
@@ -96,8 +96,8 @@ pub(super) fn deregister(text: &str, incarnation: u64) -> Deregister {
 
 /// A registry that checks its invariants after each entry, and keeps the changes of the last one.
 #[derive(Default)]
-pub(super) struct RegistryHarness {
-    pub(super) registry: Registry,
+pub(crate) struct RegistryHarness {
+    pub(crate) registry: Registry,
     pub(super) changes: Vec<Change>,
     /// The lease time of the next entry, in milliseconds.
     pub(super) now_ms: u64,
@@ -131,7 +131,7 @@ impl RegistryHarness {
         applied.replies.remove(0).result
     }
 
-    pub(super) fn register(&mut self, instance: InstanceSpec, hold: Hold) -> Result<RegisterEffect, Rejection> {
+    pub(crate) fn register(&mut self, instance: InstanceSpec, hold: Hold) -> Result<RegisterEffect, Rejection> {
         let command = Register {
             instance,
             hold,

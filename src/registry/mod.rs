@@ -24,7 +24,7 @@ mod deregister;
 mod expiry_heap;
 mod fences;
 #[cfg(test)]
-mod fixture;
+pub(crate) mod fixture;
 #[cfg(test)]
 #[path = "../../tests/registry/support/invariants.rs"]
 pub(crate) mod invariants;

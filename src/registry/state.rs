@@ -7,8 +7,8 @@ use imbl::OrdMap;
 use super::{Format, Settings, fences::Fences, leases::Leases, requests::Requests, summary::InstanceCounts};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
-/// The estimated memory that each change replaces, apart from the strings of the old record: structs and tree nodes.
-const CHANGE_OVERHEAD_BYTES: u64 = 1_024;
+/// The estimated memory of a record apart from its strings: structs and tree nodes. Any change replaces this much.
+const RECORD_OVERHEAD_BYTES: u64 = 1_024;
 
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
 #[derive(Clone, Debug, Default)]
@@ -22,7 +22,9 @@ pub struct State {
     pub(super) fences: Fences,
     pub(super) requests: Requests,
     pub(super) summaries: InstanceCounts,
-    /// See [`State::replaced_bytes`]. The count is local to a node and not part of snapshots.
+    /// The estimated memory of all records.
+    pub(super) record_bytes: u64,
+    /// A running total of the memory that changes have replaced. It is local to a node and not part of snapshots.
     pub(super) replaced_bytes: u64,
 }
 
@@ -74,6 +76,7 @@ impl State {
     pub(super) fn put(&mut self, instance: &Arc<Instance>) -> Option<Arc<Instance>> {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
+        self.record_bytes += estimated_bytes(instance);
         self.count_replaced(before.as_deref());
         before
     }
@@ -87,16 +90,21 @@ impl State {
     }
 
     fn count_replaced(&mut self, record: Option<&Instance>) {
-        // Count the record twice, because it may also cache its encoding.
-        let record_bytes = record.map_or(0, |record| 2 * record.spec.encoded_bytes() as u64);
-        self.replaced_bytes += CHANGE_OVERHEAD_BYTES + record_bytes;
+        let bytes = record.map_or(0, estimated_bytes);
+        self.record_bytes -= bytes;
+        self.replaced_bytes += bytes.max(RECORD_OVERHEAD_BYTES);
     }
 
-    /// Returns a running estimate of the memory that changes have replaced. The difference between two states is the
-    /// cost of keeping the older one.
+    /// Marks this state, restored from a snapshot, as the successor of `previous`. The two share no memory.
+    pub fn supersede(&mut self, previous: &Self) {
+        self.replaced_bytes = previous.replaced_bytes + previous.record_bytes;
+    }
+
+    /// Estimates the memory of the records that this state doesn't share with a `newer` state of the same node.
     #[must_use]
-    pub fn replaced_bytes(&self) -> u64 {
-        self.replaced_bytes
+    pub fn unshared_bytes(&self, newer: &Self) -> u64 {
+        let replaced_bytes = newer.replaced_bytes.saturating_sub(self.replaced_bytes);
+        replaced_bytes.min(self.record_bytes)
     }
 
     /// Drops the fences and the deduplication table, which lists don't read.
@@ -108,4 +116,9 @@ impl State {
             ..self
         }
     }
+}
+
+/// Estimates the memory of a record. Its strings count twice, because the record may also cache its encoding.
+fn estimated_bytes(record: &Instance) -> u64 {
+    RECORD_OVERHEAD_BYTES + 2 * record.spec.encoded_bytes() as u64
 }

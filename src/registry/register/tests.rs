@@ -393,21 +393,3 @@ fn deregister_fences_earlier_incarnations() {
         Ok(RegisterEffect::Created)
     );
 }
-
-#[test]
-fn replaced_bytes_count_each_record_of_a_batch() {
-    let mut harness = RegistryHarness::default();
-    let mut write_batch = |filler: &str| {
-        let record = |id| InstanceSpec {
-            metadata: [("filler", filler.repeat(4_000))].into_iter().collect(),
-            ..spec(&format!("api/{id}"))
-        };
-        let (instances, hold) = ((0..100).map(record).collect(), Hold::Permanent);
-        harness
-            .run(Command::BatchRegister(BatchRegister { instances, hold }))
-            .unwrap();
-        harness.registry.state().replaced_bytes()
-    };
-    let before = write_batch("a");
-    assert!(write_batch("b") - before > 100 * 4_000);
-}
