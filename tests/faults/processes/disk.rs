@@ -156,6 +156,7 @@ impl Disk {
     ///
     /// The node must have been killed. If several nodes lose power at the same time, all of them must be killed first.
     pub(crate) fn cut_power(&mut self) -> io::Result<()> {
+        let was_filled = self.mountpoint.join(BALLAST).exists();
         let image = self.require_image()?;
         image.cuts += 1;
         let (old, new) = (
@@ -166,7 +167,10 @@ impl Disk {
         self.unmount()?;
         fs::remove_file(&old)?;
         self.require_image()?.file = new;
-        self.mount()
+        self.mount()?;
+        // The power cut may have undone the removal of the ballast, which would leave the disk full for good. Syncing
+        // the removal is no solution, because that would also make the node's unsynced changes durable.
+        if was_filled { Ok(()) } else { self.empty() }
     }
 
     /// Fills the disk until only `leave_bytes` are free. Needs a disk image.
@@ -276,4 +280,23 @@ impl Ballast {
 fn path_str(path: &Path) -> io::Result<&str> {
     path.to_str()
         .ok_or_else(|| io::Error::other(format!("{}: the path is not valid UTF-8", path.display())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::processes::campaign::print_line;
+
+    #[test]
+    fn power_cut_does_not_refill_an_emptied_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut disk = Disks::detect(dir.path()).make(dir.path(), "n1", 0).unwrap();
+        if !disk.is_image() {
+            return print_line("skipped 1: disk images need root and a loop device");
+        }
+        disk.fill(64 << 20).unwrap();
+        disk.empty().unwrap();
+        disk.cut_power().unwrap();
+        assert!(disk.ballast().unwrap().free_bytes().unwrap() > 256 << 20);
+    }
 }
