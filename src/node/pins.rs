@@ -120,7 +120,10 @@ mod tests {
         let (first, second) = (pins.pin(State::default()), pins.pin(State::default()));
         assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2, &State::default()).await, 2);
         assert!(pins.get(second).is_some(), "reading a page restarts the timeout");
-        assert_eq!(evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, &State::default()).await, 1);
+        assert_eq!(
+            evict_for(&pins, PIN_TIMEOUT / 2 + 2 * EVICT_INTERVAL, &State::default()).await,
+            1
+        );
         assert!(pins.get(first).is_none());
         assert_eq!(evict_for(&pins, PIN_TIMEOUT, &State::default()).await, 0);
     }

@@ -6,6 +6,7 @@
 use std::{
     fs::{self, DirBuilder, File, OpenOptions, Permissions},
     io::{self, Read, Write},
+    ops::Range,
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
@@ -32,9 +33,9 @@ const FILE_NAMES: [&str; 6] = [LOCK, IDENTITY, RESERVE, LOG, LOG_FORMAT, SNAPSHO
 const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserved space, which is enough for hours of renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
-/// The space that must remain free after allocating the reserved space. Otherwise, the reservation could fill a small
-/// disk.
-const MIN_FREE_BYTES: u64 = 128 << 20;
+/// The reserve is allocated while the free space is in this range. Below it, the reserve itself could fill the disk.
+/// The upper bound is more than other programs can write between two checks of the free space.
+const RESERVE_FREE_RANGE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.
 #[derive(Clone, Debug)]
@@ -134,12 +135,12 @@ impl DataDir {
         fs::metadata(self.path().join(RESERVE)).map_or(0, |metadata| metadata.blocks() * 512)
     }
 
-    /// Allocates the reserved space if it doesn't exist and the disk has plenty of space. Blocks on disk I/O.
+    /// Allocates the reserved space if it is missing and the disk could fill up soon. Blocks on disk I/O.
     ///
     /// # Errors
     /// The allocation failed, or the file system doesn't support `fallocate`.
     pub fn allocate_reserve(&self) -> io::Result<()> {
-        if self.reserve_bytes() >= RESERVE_BYTES || self.free_bytes()? < RESERVE_BYTES + MIN_FREE_BYTES {
+        if self.reserve_bytes() >= RESERVE_BYTES || !RESERVE_FREE_RANGE.contains(&self.free_bytes()?) {
             return Ok(());
         }
         let path = self.path().join(RESERVE);

@@ -85,8 +85,8 @@ fn column_family(name: &str, write_buffer_bytes: usize) -> ColumnFamilyDescripto
     table.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     table.set_block_size(32 << 10);
     options.set_block_based_table_factory(&table);
-    // Entries are written to a table once, rarely read and soon deleted, so compression costs more than it saves.
-    options.set_compression_type(DBCompressionType::None);
+    // Only background flushes compress. Appends go to the write-ahead log, which is uncompressed.
+    options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(3);
     // A flush creates one table file, so that a purge can delete it as a whole.

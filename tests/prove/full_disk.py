@@ -20,7 +20,6 @@ from .stubs import pb
 DISK_MIB = 256
 # 40 instances of 32 KB each make a request close to the size limit.
 BATCH_SIZE = 40
-FILLER = {f"filler-{i}": "x" * 4000 for i in range(8)}
 # Longer than the nodes need to detect that nothing can be written.
 TTL_S = 10.0
 # Rejections must last this long before the disks are considered full, because a log purge can briefly free space.
@@ -95,13 +94,18 @@ def small_disks(world, *names: str):
         world.forget("small-disks")
 
 
+def filler() -> dict:
+    """Returns 32 KB of metadata that the log can't compress."""
+    return {f"filler-{i}": os.urandom(2000).hex() for i in range(8)}
+
+
 def fill(cluster) -> int:
     """Registers instances until all requests fail with DISK_FULL. Returns the number of registered instances."""
     registered, rejected_since = 0, None
     deadline = time.monotonic() + FILL_TIMEOUT_S
     while rejected_since is None or time.monotonic() < rejected_since + REJECTION_PERIOD_S:
         require(time.monotonic() < deadline, f"the disks are not full after {registered} instances")
-        instances = [record("large", f"{registered + i:06}", metadata=FILLER) for i in range(BATCH_SIZE)]
+        instances = [record("large", f"{registered + i:06}", metadata=filler()) for i in range(BATCH_SIZE)]
         try:
             batch(cluster.nodes[registered // BATCH_SIZE % 3], instances)
         except grpc.RpcError as error:
@@ -257,9 +261,11 @@ def full_disks_on_all_nodes_filled_by_others(world):
 
 def deregister_many(nodes) -> list:
     """Deregisters unknown instances, which adds nearly 1 MB to each log. Returns whether each call succeeded."""
-    name = "x" * 253
-    request = pb.DeregisterRequest(key=key(name, name, name))
-    calls = [nodes[i % len(nodes)].registry.Deregister.future(request, timeout=4) for i in range(1000)]
+    keys = [key(*(os.urandom(126).hex() for _ in range(3))) for _ in range(1000)]
+    calls = [
+        nodes[i % len(nodes)].registry.Deregister.future(pb.DeregisterRequest(key=unknown), timeout=4)
+        for i, unknown in enumerate(keys)
+    ]
     return [call.exception() is None for call in calls]
 
 

@@ -117,7 +117,8 @@ fn append_response(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message: internal::AppendResponse| {
         let decoded = codec::append_response_from_proto(&message);
         if let Ok(result) = &decoded {
-            let round_tripped = codec::append_response_from_proto(&codec::append_response_to_proto(result, message.disk_full));
+            let round_tripped =
+                codec::append_response_from_proto(&codec::append_response_to_proto(result, message.disk_full));
             assert_eq!(round_tripped.expect("an encoded response is valid"), *result);
         }
         Verdict::from_result(&decoded)
@@ -146,8 +147,7 @@ fn stored_record(bytes: &[u8]) -> Verdict {
     let bytes = Bytes::copy_from_slice(bytes);
     let decoded = codec::entry_from_bytes(bytes);
     if let Ok(record) = &decoded {
-        let round_tripped =
-            codec::entry_from_bytes(codec::entry_to_bytes(record)).expect("an encoded record is valid");
+        let round_tripped = codec::entry_from_bytes(codec::entry_to_bytes(record)).expect("an encoded record is valid");
         assert_eq!(format!("{round_tripped:?}"), format!("{record:?}"));
     }
     Verdict::from_result(&decoded)
