@@ -4,9 +4,9 @@
 //! or commands, proposed only to advance lease time. A *step* adds the time elapsed since the previous step to the
 //! clock.
 //!
-//! Lease time never goes back, and never runs faster than the leader's monotonic clock. One step advances it by at most
-//! [`LeaseClock::MAX_STEP`]. Time that passes more than `MAX_STEP` after the last quorum acknowledgement doesn't count.
-//! This module never reads a clock: the caller passes `now`.
+//! Lease time never goes backwards, and never runs faster than the leader's monotonic clock. One step advances it by at
+//! most [`LeaseClock::MAX_STEP`]. Time that passes more than `MAX_STEP` after the last quorum acknowledgement doesn't
+//! count. This module never reads a clock: the caller passes `now`.
 //!
 //! Skipped time is never added later, so leases live that much longer. Otherwise, a renewal could get its timestamp
 //! while the clock is stopped, and a later jump would expire the lease early.
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::model::LeaseTime;
 
-/// The local monotonic time since a fixed instant of the process.
+/// Monotonic time, measured from an arbitrary process-local epoch.
 pub type MonotonicTime = Duration;
 
 /// The lease clock of one term.
@@ -55,7 +55,7 @@ impl LeaseClock {
         self.reading
     }
 
-    /// Returns the reading of the last step.
+    /// Returns the current reading without advancing the clock.
     #[must_use]
     pub fn reading(&self) -> LeaseTime {
         self.reading

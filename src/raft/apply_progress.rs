@@ -20,13 +20,13 @@ use crate::{
 
 /// The number of renewals that triggers a snapshot. Renewals are small in the log but slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
-/// While disk space is low, a snapshot is needed as soon as it would free this many bytes, or the size of the last
-/// snapshot divided by [`RECLAIM_MIN_DIVISOR`], whichever is more.
+/// When disk space is low, snapshot once doing so would free this many bytes, or the last snapshot's size divided by
+/// [`RECLAIM_MIN_DIVISOR`] if that is larger.
 const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
 /// The delay before retrying a snapshot that didn't fit on the disk.
 pub(super) const SNAPSHOT_NO_SPACE_BACKOFF: Duration = Duration::from_secs(5);
-/// The maximum number of callers that wait for the state at an index.
+/// The maximum number of pending `state_at` calls.
 const STATE_WAITERS_MAX: usize = 64;
 const NO_DEADLINE: u64 = u64::MAX;
 
@@ -44,7 +44,7 @@ pub(super) struct ApplyProgress {
 /// The log growth since the last snapshot was started. It determines when the next one is needed.
 #[derive(Debug, Default)]
 struct LogGrowth {
-    /// The number of bytes of log after which a snapshot is needed, unless the last snapshot is larger.
+    /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     threshold_bytes: u64,
     current: Counters,
     /// The counters of the snapshot in progress, if any.
@@ -52,7 +52,7 @@ struct LogGrowth {
     last_snapshot_bytes: u64,
     last_snapshot: Counters,
     low_space: bool,
-    /// The earliest time of the next snapshot, if the last one ran out of disk space.
+    /// The end of the backoff after a snapshot ran out of disk space.
     not_before: Option<Instant>,
 }
 
@@ -110,7 +110,7 @@ impl ApplyProgress {
         }
     }
 
-    /// Sets the applied index, and sends the state to the callers that wait for exactly this index.
+    /// Sets the applied index, and sends the state to the callers waiting for exactly this index.
     pub(super) fn set_applied(&self, index: u64, state: impl FnOnce() -> State) {
         let ready = {
             let mut guard = self.applied_index.lock();
@@ -164,7 +164,8 @@ impl ApplyProgress {
         let state = registry.state();
         growth.current.remembered_bytes = state.remembered_bytes();
         let worth_reclaiming = state.remembered_bytes().max(growth.last_snapshot.remembered_bytes) > RECLAIM_MIN_BYTES;
-        // Request ids expire in lease time, which on an idle cluster only advances while there is a deadline.
+        // Request ids expire in lease time, and an idle cluster only advances lease time while a deadline is pending.
+        // Report their expiry as a deadline so that they get evicted even when there are no leases.
         let requests_expire_at = state.remembered_until().filter(|_| worth_reclaiming);
         let deadline = registry.next_deadline().or(requests_expire_at);
         self.next_deadline
@@ -177,7 +178,7 @@ impl ApplyProgress {
         (deadline != NO_DEADLINE).then_some(LeaseTime(deadline))
     }
 
-    /// Records that an entry was applied, with its size in the log, its renewals, and the number of instances after it.
+    /// Accounts for an applied entry. `instances` is the instance count after applying it.
     pub(super) fn record_growth(&self, log_bytes: usize, renewals: usize, instances: usize) {
         let mut growth = self.growth.lock();
         growth.current.log_bytes += log_bytes as u64;
@@ -186,7 +187,7 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Records that a snapshot with this number of instances was started. Resets the growth counters.
+    /// Marks a snapshot as in progress and resets the growth counters.
     pub(super) fn snapshot_started(&self, instances: usize) {
         let mut growth = self.growth.lock();
         growth.current.instances = instances;
@@ -214,8 +215,7 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Returns the size of the last snapshot and of the log since then. This is roughly the maximum size of the next
-    /// snapshot.
+    /// Returns a rough upper bound on the next snapshot's size: the last snapshot plus the log written since.
     pub(super) fn next_snapshot_bytes(&self) -> u64 {
         let growth = self.growth.lock();
         let in_progress = growth.in_progress.map_or(0, |counters| counters.log_bytes);

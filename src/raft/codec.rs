@@ -1,7 +1,7 @@
 //! Converts openraft's types to and from the messages of `roster.internal.v1`.
 //!
 //! The log, the snapshots and the messages between nodes contain only Roster's own types. A new version of openraft
-//! therefore never requires a migration of data. Decoding never panics, and rejects input that would violate openraft's
+//! therefore never requires a data migration. Decoding never panics, and rejects input that would violate openraft's
 //! assertions.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -146,7 +146,7 @@ pub(super) fn address_of(member: &Member) -> NodeAddress {
     }
 }
 
-/// Returns the members of a configuration, by id. During a membership change, the voters of both sets are voters.
+/// Returns the members of a configuration, by id. During a membership change, a node in either voter set is a voter.
 pub(super) fn members_of(membership: &Membership) -> Vec<Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let member = |(&node_id, address): (&u64, &NodeAddress)| {

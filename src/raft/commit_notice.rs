@@ -1,9 +1,8 @@
 //! Delays commit notices briefly, so that they can be merged with the entries that follow them.
 //!
 //! openraft informs each follower immediately when the commit index advances. If there are no entries to send, it sends
-//! an append without entries, which is called a commit notice here. When a client writes sequentially,
-//! every second message is a notice, although the next entries follow within a millisecond and carry the same commit
-//! index.
+//! an append without entries, which is called a commit notice here. When a client writes sequentially, every other
+//! message is a notice, even though the next entries follow within a millisecond and carry the same commit index.
 //!
 //! A notice therefore waits for the next entries, but only if entries closely followed the last few notices. In a
 //! quiet cluster, notices are sent immediately, so they add no latency for a follower's watchers, or for

@@ -16,8 +16,8 @@ use crate::model::NodeId;
 
 /// The interval at which a node that is low on disk space purges its log.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
-/// A leader transfers its leadership after its disk has been full for this long. Disks often fill up together, and the
-/// other nodes need time to report that.
+/// The delay before a leader with a full disk transfers leadership. Disks often fill up together, so this gives the
+/// followers time to report that theirs are full too.
 const TRANSFER_DELAY: Duration = Duration::from_secs(3);
 /// The delay before the leader retries a leadership transfer.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -25,7 +25,7 @@ const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// another node takes over.
 const EXHAUSTED_TRANSFER_DELAY: Duration = Duration::from_secs(1);
 
-/// The space that is left on the disk with a node's data directory.
+/// The free space level of a node's data disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
     /// The disk has enough free space.
@@ -91,7 +91,7 @@ impl Disks {
         let _ = local.wait_for(|space| *space == DiskSpace::Exhausted).await;
     }
 
-    /// Records the disk space that a node reported to this node as the leader of `term`.
+    /// Records a follower's disk space report. Reports from earlier terms are ignored.
     pub(super) fn record(&self, term: u64, node_id: NodeId, space: DiskSpace) {
         let mut reports = self.reports.lock();
         if term > reports.term {
@@ -102,8 +102,8 @@ impl Disks {
         }
     }
 
-    /// Returns the voters with space, or `None` if no disk is known to be full. Unresponsive voters are excluded,
-    /// because without them the quorum may depend on a voter whose disk is full.
+    /// Returns the voters with space, or `None` if no disk is known to be full. Unresponsive voters are excluded: they
+    /// can't acknowledge writes, so their free space doesn't help.
     pub(super) fn voters_with_space(
         &self,
         local_id: NodeId,
@@ -125,7 +125,7 @@ impl Disks {
         Some(voters.filter(has_space).collect())
     }
 
-    /// Returns the space that a node reported recently.
+    /// Returns a node's last reported disk space, unless the report is stale.
     pub(super) fn reported_space(&self, node_id: u64) -> Option<DiskSpace> {
         let (space, at) = *self.reports.lock().nodes.get(&node_id)?;
         (at.elapsed() <= self.report_ttl).then_some(space)

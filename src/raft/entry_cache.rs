@@ -10,7 +10,7 @@ use super::types::LogEntry;
 const ENTRIES_MAX: usize = 4_096;
 /// The maximum encoded size of the entries. A single entry may exceed it.
 const BYTES_MAX: usize = 512 << 10;
-/// The number of entries that stay cached after they were applied, for a follower that is slightly behind.
+/// The number of applied entries kept in the cache for followers that lag slightly.
 const APPLIED_ENTRIES_KEPT: u64 = 8;
 
 /// The newest entries of the log, without gaps.
@@ -22,7 +22,7 @@ pub(super) struct EntryCache {
 }
 
 impl EntryCache {
-    /// Adds an entry with an encoded size of `bytes`. Clears the cache first if the entry's index isn't the next one.
+    /// Adds an entry with an encoded size of `bytes`. Clears the cache first if the entry isn't contiguous.
     pub(super) fn push(&mut self, entry: LogEntry, bytes: usize) {
         if let Some((newest, _)) = self.entries.back()
             && newest.log_id.index() + 1 != entry.log_id.index()

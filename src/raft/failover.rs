@@ -3,12 +3,12 @@
 //! When a connection from the leader closes, the leader has probably died. The node then requests an election as soon
 //! as the leader's lease allows one.
 //!
-//! Voters reject all candidates until the lease that they granted has expired, counted from the last append that they
-//! received. The node therefore makes its first attempt just after the lease has expired locally, and retries because
-//! it may expire later on other voters. Voters stagger their attempts to avoid a split vote. Each attempt starts with a
+//! A voter rejects all candidates until the leader's lease expires, and every append it receives extends that lease.
+//! The node therefore makes its first attempt just after the lease has expired locally, and retries because it may
+//! expire later on other voters. Voters stagger their attempts to avoid a split vote. Each attempt starts with a
 //! pre-vote, so it doesn't disturb a leader that is still alive.
 //!
-//! The node also requests elections if there is no leader after it or another member has started.
+//! Elections are also requested when any member, including this node, starts up while there is no leader.
 
 use std::{sync::Arc, time::Duration};
 

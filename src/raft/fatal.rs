@@ -1,4 +1,4 @@
-//! Reports errors after which the process must exit.
+//! Reports fatal errors, which require the process to exit.
 
 use tokio::sync::watch;
 

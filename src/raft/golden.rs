@@ -7,9 +7,9 @@
 //! hashes.txt     one line per entry: its index and the hash of the resulting state
 //! ```
 //!
-//! The test also writes the files of the current version again and compares them. If they differ, the contents of the
-//! log or the behaviour of `apply` has changed, so [`FORMAT`] must be increased. `UPDATE_GOLDEN=1` writes the files of
-//! a new version. Never change those of a released one.
+//! The test also regenerates the current version's files and compares them with the checked-in copies. If they differ,
+//! the contents of the log or the behaviour of `apply` has changed, so [`FORMAT`] must be increased. `UPDATE_GOLDEN=1`
+//! writes the files of a new version. Never change the files of a released version.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -59,7 +59,7 @@ const UNUSED_FIELDS: [&str; 10] = [
     "roster.internal.v1.Registered.outcome",
     "roster.internal.v1.Updated.instance",
     "roster.internal.v1.Updated.changed",
-    // There is no format after the first one yet.
+    // Unused until a second format exists.
     "roster.internal.v1.SnapshotItem.format",
     "roster.internal.v1.SetFormat.version",
 ];

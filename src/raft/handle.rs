@@ -49,14 +49,14 @@ use crate::{
 const ACK_STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which a leadership transfer checks whether it is complete.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum time that a shutdown waits for the tasks that still call openraft.
+/// The shutdown timeout for draining tasks that call into openraft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to Raft; cheap to clone. Raft stops when the last clone is dropped or [`Raft::shutdown`] is called.
 #[derive(Clone)]
 pub struct Raft {
     pub(super) shared: Arc<Shared>,
-    /// The background tasks. They aren't part of [`Shared`], where they would keep themselves alive.
+    /// The background tasks. Each holds a reference to [`Shared`], so storing them there would create a cycle.
     tasks: Arc<Mutex<Vec<AbortOnDropHandle<()>>>>,
 }
 
@@ -218,8 +218,8 @@ impl Raft {
         let (responder, receiver) = oneshot::channel();
         let write = self.shared.core.write(SharedEntry::new(proposal));
         let write = write.with_leader(CommittedLeader::new(term.0)).responder(responder);
-        // A single poll enqueues the entry, or has no effect if the core's queue is full. Without
-        // `unconstrained`, tokio's cooperative scheduling could look like a full queue.
+        // A single poll enqueues the entry, or has no effect if the core's queue is full. Without `unconstrained`, a
+        // forced yield by tokio's scheduler could be mistaken for a full queue.
         let enqueue_result = match tokio::task::unconstrained(write.into_future()).now_or_never() {
             Some(Ok(())) => Ok(()),
             Some(Err(_)) => Err(ProposeError::ShuttingDown),
@@ -233,15 +233,15 @@ impl Raft {
         }
     }
 
-    /// Returns the time at which this leader *sent* the last message that a quorum has acknowledged. The result may be
-    /// too early, but never too late. Returns `None` if this node isn't the leader.
+    /// Returns the time at which this leader *sent* the last message that a quorum has acknowledged. The result is a
+    /// lower bound. Returns `None` if this node isn't the leader.
     #[must_use]
     pub fn last_quorum_ack(&self) -> Option<Instant> {
         // A leader that can't store its own proposals must not act as if a quorum had acknowledged them.
         if self.shared.disks.local() == DiskSpace::Exhausted {
             return None;
         }
-        // Read the clock before the metrics, so that the result can only be too early.
+        // Read the clock before the metrics, so that the result is a lower bound.
         let now = Instant::now();
         let metrics = self.shared.core.metrics();
         let metrics = metrics.borrow_watched();
@@ -255,13 +255,13 @@ impl Raft {
         now.checked_sub(metrics.last_quorum_acked.as_ref()?.elapsed())
     }
 
-    /// Returns how much space this node's disk has.
+    /// Returns this node's disk space level.
     #[must_use]
     pub fn disk_space(&self) -> DiskSpace {
         self.shared.disks.local()
     }
 
-    /// Sets how much space this node's disk has. Must be called whenever that changes.
+    /// Updates this node's disk space level. Must be called on every change.
     pub fn set_disk_space(&self, space: DiskSpace) {
         self.shared.disks.set_local(space);
     }
@@ -341,7 +341,7 @@ impl Raft {
         tokio::time::timeout(timeout, wait_for_new_leader).await.is_ok()
     }
 
-    /// Returns a receiver for the error after which the process must exit. See [`RaftOptions::fatal`].
+    /// Returns a receiver for the first fatal error. See [`RaftOptions::fatal`].
     #[must_use]
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.shared.log.fatal.subscribe()
@@ -353,7 +353,7 @@ impl Raft {
         self.shared.options.format
     }
 
-    /// Stops Raft and waits until all of its tasks have exited. Proposals that have no result by then fail with
+    /// Stops Raft and waits until all of its tasks have exited. Proposals still in flight fail with
     /// [`ProposeError::Unknown`]. The caller must close the log.
     pub async fn shutdown(&self) {
         // Stop the core's users first: openraft logs an error if a message arrives after its core has stopped.
@@ -404,7 +404,7 @@ async fn wait_for_members(core: &Core) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Periodically stores the peers' acknowledgements. They become durable with the next write that is synced.
+/// Periodically stores the peers' acknowledgements. They become durable with the next fsync.
 async fn store_acknowledgements(raft: Arc<Shared>) {
     loop {
         tokio::time::sleep(ACK_STORE_INTERVAL).await;

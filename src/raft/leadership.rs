@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::{DiskSpace, Metrics, codec, handle::Shared};
 use crate::model::{LeaseTime, Member, NodeId, Term};
 
-/// The maximum lag, in log entries, of a voter that can take over the leadership immediately.
+/// A voter that lags by at most this many entries is considered caught up for a leadership transfer.
 const SUCCESSOR_LAG_MAX: u64 = 1_000;
 
 /// A node's view of the leadership.
@@ -43,9 +43,9 @@ pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadershi
     let mut full_metrics = raft.core.metrics();
     let mut term_start = raft.progress.term_start.subscribe();
     let mut members = Vec::new();
-    // The full metrics change on every iteration of openraft's core. Read them only when the server metrics, which
-    // describe the leadership, have changed. openraft updates the full metrics last, so read them again after
-    // their next change.
+    // The full metrics change on every iteration of openraft's core, so wake up on the server metrics instead, which
+    // rarely change. openraft updates the full metrics after the server metrics, so they may still be stale on wakeup.
+    // `metrics_stale` makes the loop re-read them after their next update.
     let mut metrics_stale = true;
     loop {
         let (current, current_members) = current_leadership(&raft, &full_metrics.borrow_and_update());
@@ -133,7 +133,7 @@ fn publish_if_changed(leadership: &watch::Sender<Leadership>, current: Leadershi
     });
 }
 
-/// Returns the best voter to take over the leadership, if this node is the leader. Of the voters that respond, prefers
+/// Returns the best voter to take over the leadership, if this node is the leader. Among responsive voters, prefers
 /// those with disk space, and then the one with the most up-to-date log.
 pub(super) fn successor(raft: &Shared) -> Option<u64> {
     let metrics = raft.core.metrics();

@@ -33,8 +33,8 @@ use crate::{
     wire::internal,
 };
 
-/// The maximum encoded size of the entries that one read returns. A single entry may exceed it. This also limits
-/// the size of an append to a follower.
+/// The maximum encoded size of the entries returned by one read. A single entry may exceed it. This also limits the
+/// size of an append to a follower.
 const READ_MAX_BYTES: usize = 2 << 20;
 
 /// A handle to the Raft log and the stored vote; cheap to clone.
@@ -97,8 +97,8 @@ impl Log {
         }
     }
 
-    /// Starts [`Log::read`] on a blocking thread immediately. The read blocks on the disk, and decoding is about as
-    /// expensive as applying.
+    /// Starts [`Log::read`] on a blocking thread immediately. This keeps disk I/O off the async workers, along with
+    /// decoding, which costs about as much as applying.
     fn read_in_background(&self, start: u64, end: u64) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
         let log = self.clone();
         let task = blocking::spawn(move || log.decode(start, log.store.read(start..end, READ_MAX_BYTES)?));
@@ -128,7 +128,7 @@ impl Log {
         Ok(id.transpose()?)
     }
 
-    /// Limits a range to the indexes that the log may contain. Returns the first index and the one after the last.
+    /// Clamps a range to the log's bounds and returns it as a half-open `(start, end)`.
     fn clamp(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
         let (Some(first), Some(last)) = self.store.bounds() else {
             return (0, 0);
@@ -194,8 +194,8 @@ impl RaftLogReader<TypeConfig> for Log {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // The state machine reads all committed entries, which may be the whole log. Read them in chunks, each while
-        // the previous one is being applied.
+        // The state machine reads all committed entries, which may be the whole log. Read them in chunks, prefetching
+        // the next chunk while the current one is applied.
         let (start, end) = self.clamp(&range);
         let log = &*self;
         let chunks = stream::try_unfold((start, None), move |(start, prefetch)| async move {
@@ -262,8 +262,8 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // openraft calls this before each apply, so it must not wait for a sync. Writes become durable in the order of
-        // the calls, so the marker can't become durable before the entries that it covers.
+        // openraft calls this before each apply, so it must not wait for a sync. Writes become durable in submission
+        // order, so the marker can't become durable before the entries that it covers.
         self.store
             .set_marker(Marker::Committed, encode_marker(committed.as_ref()), None);
         Ok(())

@@ -1,5 +1,5 @@
-//! Sends openraft's messages to other nodes through [`peer`](crate::peer). Votes and heartbeats, the log, and snapshots
-//! have separate connections, so that they don't delay each other. The receiving side is [`serve`](super::serve).
+//! Sends openraft's messages to other nodes through [`peer`](crate::peer). Control messages, log replication and
+//! snapshots use separate connections to avoid head-of-line blocking. The receiving side is [`serve`](super::serve).
 
 use std::{
     io::{self, Read as _},
@@ -41,10 +41,10 @@ use crate::{
 
 /// The timeout for opening an append stream.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum time for sending and installing a snapshot.
+/// The timeout for sending and installing a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHUNK_BYTES: usize = 1 << 20;
-/// The maximum number of chunks that wait to be sent.
+/// The maximum number of chunks queued for sending.
 const CHUNK_QUEUE_CAPACITY: usize = 2;
 /// The delay before resending a snapshot to a node without disk space.
 const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use crate::{storage::Identity, wire::FORMAT};
 const PURGE_BATCH: u64 = 5_000;
 /// The maximum number of entries in one append to a follower. Their size is limited too (see `log.rs`).
 const APPEND_MAX_ENTRIES: u64 = 1_024;
-/// The maximum number of proposals, appends and votes that wait for openraft's core.
+/// The maximum number of proposals, appends and votes queued for openraft's core.
 const CORE_QUEUE_MAX: u64 = 4_096;
 /// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
 /// another leader. This is the minimum duration of each phase.
@@ -31,10 +31,10 @@ pub struct RaftOptions {
     pub identity: Identity,
     /// The heartbeat interval and the election timeouts.
     pub timings: Timings,
-    /// The number of log entries to retain before the snapshot index. A follower that was down for a short time then
-    /// needs no snapshot.
+    /// The number of log entries to retain before the snapshot index. They let a follower catch up from a short outage
+    /// without a snapshot.
     pub kept_behind_snapshot: u64,
-    /// A snapshot is needed after this many bytes of log, or after the size of the last snapshot if that is larger.
+    /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     pub snapshot_after_bytes: u64,
     /// The newest format that this node supports.
     pub format: u32,
@@ -83,13 +83,13 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         quorum_loss_probe_interval: Some(millis(
             QUORUM_PROBE_INTERVAL_MIN.max(QUORUM_PROBE_ELECTION_TIMEOUTS * election_max + ELECTION_DURATION),
         )),
-        // `take_snapshots` triggers snapshots, because openraft can count neither bytes nor renewals.
+        // `take_snapshots` triggers snapshots, because openraft's policies don't account for bytes or renewals.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: options.kept_behind_snapshot,
         purge_batch_size: PURGE_BATCH.min(options.kept_behind_snapshot / 2 + 1),
         max_payload_entries: APPEND_MAX_ENTRIES,
         api_channel_size: Some(CORE_QUEUE_MAX),
-        // A node that lost a part of its log must be quarantined (see `quarantine.rs`), not accepted silently.
+        // A node that lost part of its log must be quarantined (see `quarantine.rs`), not accepted silently.
         allow_log_reversion: Some(false),
         ..Config::default()
     };
@@ -104,8 +104,8 @@ mod tests {
     use super::*;
     use crate::model::{ClusterId, NodeId, NodeName};
 
-    /// The maximum time after which openraft lets a follower become a candidate, in maximum election timeouts: the
-    /// leader's lease, two more if the follower has seen a longer log than its own, and its election timeout.
+    /// The worst-case delay before a follower campaigns, in maximum election timeouts: the leader's lease, two more if
+    /// the follower has seen a longer log than its own, and its election timeout.
     const TIMEOUTS_BEFORE_CAMPAIGN: u32 = 1 + 2 + 1;
 
     #[test]

@@ -1,4 +1,4 @@
-//! Remembers which entries other nodes have acknowledged, and quarantines nodes that have lost some of them.
+//! Tracks which entries other nodes have acknowledged, and quarantines nodes that have lost some of them.
 //!
 //! If a node loses an entry after acknowledging it, a committed entry may no longer be on a quorum. openraft only has a
 //! debug assertion for this, so this module checks it:
@@ -8,8 +8,8 @@
 //! * Across terms and restarts of this node, the module remembers which entries a peer acknowledged *and* were
 //!   committed. A peer that lacks one of them is quarantined, and its vote doesn't count.
 //!
-//! Detection is best effort. Only a current or former leader knows what other nodes acknowledged, and it stores that
-//! periodically, not on each acknowledgement.
+//! Detection is best effort. Only a current or former leader knows what other nodes acknowledged, and it persists that
+//! information periodically, not on each acknowledgement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +59,7 @@ impl Acknowledgements {
     }
 
     /// Returns the acknowledgements to store, or `None` if they haven't changed. Must be called periodically, because
-    /// [`Acknowledgements::is_log_intact`] relies on the previous call.
+    /// [`Acknowledgements::is_log_intact`] checks against the values captured by the last call.
     pub(super) fn encode_if_changed(&self) -> Option<Bytes> {
         let mut inner = self.0.lock();
         if inner.previous_committed_acks == inner.committed_acks {
@@ -87,7 +87,7 @@ impl Acknowledgements {
 
     /// Records that a peer acknowledged everything through `matched` to this node as the leader of `term`.
     ///
-    /// Late responses of earlier terms are ignored, because the acknowledged entry may have been replaced since. It
+    /// Late responses from earlier terms are ignored, because the acknowledged entry may have been replaced since. It
     /// would then belong to a different log than `committed`, so the two couldn't be compared.
     pub(super) fn record_ack(&self, peer: NodeId, term: u64, matched: LogId) {
         let mut inner = self.0.lock();
@@ -123,13 +123,13 @@ impl Acknowledgements {
         true
     }
 
-    /// Returns true if a peer is quarantined, so that nothing may be replicated to it.
+    /// Returns true if a peer is quarantined. Nothing may be replicated to such a peer.
     pub(super) fn is_quarantined(&self, peer: NodeId) -> bool {
         self.0.lock().quarantined.contains(&peer.0)
     }
 
-    /// Returns the last entry that a voter must still have. Must be called before requesting the vote: the response
-    /// may be older than an acknowledgement that arrives before it.
+    /// Returns the last entry that a voter must still have. Must be called before requesting the vote: a later
+    /// acknowledgement could overtake the vote response and make the voter's log look truncated.
     pub(super) fn committed_ack(&self, voter: NodeId) -> Option<LogId> {
         self.0.lock().committed_acks.get(&voter.0).copied()
     }

@@ -28,12 +28,12 @@ use crate::{
     wire::internal::{ConfirmLeaderRequest, forward_request::Request, forward_response::Response},
 };
 
-/// The maximum number of calls that wait for a read index. Nodes batch their reads, so each has only a few requests in
+/// The maximum number of queued read index requests. Nodes batch their reads, so each has only a few requests in
 /// flight.
 pub(super) const QUEUE_CAPACITY: usize = 1_024;
 /// The timeout for confirming the leader with a quorum. Callers may retry.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
-/// The delay after which the leader also asks the remaining voters to confirm its leadership.
+/// The delay before the leader hedges by asking the remaining voters to confirm its leadership.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
 
 /// Sends the read index to a waiting call.
@@ -171,7 +171,7 @@ impl Shared {
     /// Returns this leader's commit index if `confirmations` is a quorum and this node still leads `term`.
     async fn commit_index(&self, term: Term, confirmations: BTreeSet<u64>) -> Result<Option<LogIndex>, ReadIndexError> {
         let local_id = self.node_id;
-        // `with_raft_state` would log an error whenever the caller times out.
+        // Avoid `with_raft_state`, which logs an error whenever the caller times out.
         let (sender, receiver) = oneshot::channel();
         let request = self.core.external_request(move |state| {
             let core = CoreState {
@@ -206,8 +206,8 @@ impl CoreState<'_> {
     }
 }
 
-/// Returns true if `nodes` contains a majority of the voters. While the voters are being changed, it must contain a
-/// majority of the old and of the new ones.
+/// Returns true if `nodes` contains a majority of the voters. A joint configuration requires a majority of both the old
+/// and the new voters.
 pub(super) fn is_quorum(membership: &Membership, nodes: &BTreeSet<u64>) -> bool {
     let mut configs = membership.get_joint_config().iter();
     configs.all(|voters| voters.intersection(nodes).count() > voters.len() / 2)

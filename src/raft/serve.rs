@@ -31,8 +31,8 @@ use crate::{
 
 /// The maximum number of unacknowledged appends per stream.
 const APPENDS_IN_FLIGHT_MAX: usize = 16;
-/// The maximum time between two chunks of a snapshot. After that, the snapshot is abandoned, so that another one can be
-/// received. Even a very slow connection can transfer a chunk of 1 MiB in this time.
+/// The timeout for receiving the next snapshot chunk, so that a stalled transfer can't block new ones. It is long
+/// enough for a 1 MiB chunk even on a very slow connection.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const SNAPSHOT_MAX_BYTES: u64 = 256 << 30;
 
@@ -144,7 +144,7 @@ fn shutting_down<E>(_: E) -> Status {
     Status::unavailable("this node is shutting down")
 }
 
-/// Returns the error for a full disk. The leader waits before it tries again.
+/// Returns the error for a full disk. The leader backs off before retrying.
 fn disk_full() -> Status {
     Status::resource_exhausted("no space left on this node's disk")
 }
@@ -260,7 +260,7 @@ async fn next_chunk(chunks: &mut MessageStream<SnapshotChunk>) -> Result<Option<
     }
 }
 
-/// Reads a received snapshot in the same way as a restart would, before it is installed.
+/// Validates a received snapshot before installation by loading it exactly as a restart would.
 fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) -> Result<Snapshot, Status> {
     let damaged = |reason: String| Status::data_loss(format!("damaged snapshot: {reason}"));
     let verified_file = file.verify_and_sync().map_err(|error| match error {
@@ -275,10 +275,10 @@ fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) ->
     Ok(Snapshot { meta, snapshot })
 }
 
-/// Closes the semaphore that limits in-flight appends when the response stream is dropped, to stop reading requests.
+/// Stops reading requests when the response stream is dropped, by closing the in-flight semaphore.
 struct WindowGuard {
     window: Arc<Semaphore>,
-    /// Marks the stream as open until the last response has been sent.
+    /// Makes shutdown wait until the last response has been sent.
     _task_token: TaskTrackerToken,
 }
 
@@ -299,13 +299,13 @@ struct IncomingAppends {
     disk_is_full: CancellationToken,
     /// The sender of the latest append. Cleared on a clean close, so that `Drop` doesn't report a lost connection.
     leader: Option<Leader>,
-    /// Marks the stream as open until openraft drops it.
+    /// Makes shutdown wait until openraft drops the stream.
     _task_token: TaskTrackerToken,
 }
 
 impl IncomingAppends {
     async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
-        // The response releases the permit.
+        // The permit is returned when the response to this append is sent.
         let next = async {
             self.window.acquire().await.ok()?.forget();
             Some(self.requests.next().await)
@@ -339,8 +339,8 @@ impl IncomingAppends {
         None
     }
 
-    /// Closes the stream without waiting for the responses to earlier appends, which need disk space. Until the leader
-    /// receives a response or an error, it can't purge the entries that it may have to send again.
+    /// Closes the stream without waiting for in-flight appends, which are blocked on disk space. Failing fast matters
+    /// because the leader can't purge entries while they are in flight.
     fn close_with_disk_full<T>(&mut self) -> Option<T> {
         let result = self.close_with(disk_full());
         self.disk_is_full.cancel();

@@ -50,7 +50,7 @@ const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// The number of decoded items per batch when a snapshot is read.
 const BATCH_ITEMS: usize = 256;
-/// The maximum number of decoded batches that wait to be added to the state.
+/// The maximum number of decoded batches queued per decoder.
 const BATCH_QUEUE_CAPACITY: usize = 16;
 /// The number of threads that decode a snapshot. Decoding takes about twice as long as building the state.
 const DECODERS: usize = 2;
@@ -119,8 +119,8 @@ fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     }
 }
 
-/// Decodes the batch number `first`, and every [`DECODERS`]th batch after it. Stops at the end of the body, after an
-/// error, or when the receiver is dropped.
+/// Decodes batch `first`, and every [`DECODERS`]th batch after it. Stops at the end of the body, after an error, or
+/// when the receiver is dropped.
 fn decode(body: impl Read, first: usize, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, DecodeError>>>) {
     let mut items = ItemReader::new(body);
     for batches_to_skip in iter::once(first).chain(iter::repeat(DECODERS - 1)) {
@@ -205,8 +205,8 @@ pub(super) async fn take_snapshots(raft: Arc<Shared>) {
     }
 }
 
-/// Returns the free and the needed bytes if a snapshot doesn't fit on the disk. Performs blocking I/O. `size_cache`
-/// holds the snapshot's exact size, because encoding a large state takes seconds.
+/// Returns `(free, needed)` in bytes if a snapshot doesn't fit on the disk. Performs blocking I/O. `size_cache` holds
+/// the snapshot's exact size, because encoding a large state takes seconds.
 fn space_shortage(raft: &Shared, size_cache: &mut Option<((Revision, u64), u64)>) -> Option<(u64, u64)> {
     let estimated_bytes = raft.progress.next_snapshot_bytes();
     let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
@@ -247,11 +247,11 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 
     #[tracing::instrument(level = "debug", skip_all)]
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        // The state contains all committed entries, but this node's disk may not have them yet, and may still have
-        // entries that they replaced. Sync the log first, so that a crash can't leave a snapshot together with entries
-        // that contradict it.
+        // Committed entries can be applied before they are durable locally, so the on-disk log may still hold the
+        // conflicting entries they replaced. Sync the log first, so that a crash can't leave a snapshot that conflicts
+        // with the log.
         self.log.sync().await?;
-        // Move the state into the blocking task. Dropping it there may free a lot of memory, which takes time.
+        // Move the state into the blocking task, because dropping a large state is slow.
         let state = self.state.take();
         let state = state.ok_or_else(|| io::Error::other("the snapshot has already been built"))?;
         let (store, meta) = (self.store.clone(), self.meta.clone());
@@ -264,7 +264,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             Err(error) if is_disk_full(&error) => {
                 tracing::warn!(%error, "no space for a snapshot: retrying later");
                 self.progress.snapshot_aborted();
-                // openraft ignores a snapshot that covers nothing.
+                // An error would stop openraft, so return a snapshot with empty metadata, which it ignores.
                 (SnapshotMeta::default(), SnapshotData::Aborted)
             }
             Err(error) => return Err(error),

@@ -31,8 +31,8 @@ use crate::{
 const BATCH_MAX_ENTRIES: usize = 64;
 /// The number of changes after which a batch is published, even if it has few entries.
 const BATCH_MAX_CHANGES: usize = 4_096;
-/// Replaces `BATCH_MAX_CHANGES` while the node is catching up and no caller waits for a response. Publishing less
-/// often is cheaper, because the next change can't modify a published state in place.
+/// Replaces `BATCH_MAX_CHANGES` while the node is catching up and no caller waits for a response. Publishing less often
+/// is cheaper, because the state is copy-on-write and each publish forces new copies.
 const CATCH_UP_MAX_CHANGES: usize = 32_768;
 
 /// The state machine of a node.
@@ -42,8 +42,8 @@ pub(crate) struct StateMachine {
     membership: StoredMembership,
     hub: Arc<Hub>,
     snapshots: SnapshotStore,
-    /// The metadata of the latest snapshot, and the path of its file. Don't keep the file itself open: its space on the
-    /// disk is freed only after it has been closed.
+    /// The metadata of the latest snapshot, and the path of its file. Don't keep the file itself open: that would pin
+    /// its disk space after it is deleted.
     current_snapshot: Option<(SnapshotMeta, PathBuf)>,
     log: Log,
     progress: Arc<ApplyProgress>,
@@ -129,7 +129,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Publishes a batch, and only then sends the responses.
+    /// Publishes a batch before sending its responses, so that callers can read their own writes.
     fn publish(&mut self, batch: &mut Batch) {
         let batch = std::mem::take(batch);
         let Some(applied) = batch.last else { return };
@@ -160,7 +160,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(ready) = entries.next().await {
             let catching_up = ready.len() == BATCH_MAX_ENTRIES;
             for entry in ready {
-                // If a later entry can't be read or applied, publish those before it.
+                // On failure, still publish the entries that were already applied.
                 if let Err(error) = entry.and_then(|entry| self.apply_one(entry, &mut batch)) {
                     // Readers must not see a state whose format this node doesn't support.
                     if self.check_format(self.registry.state()).is_ok() {

@@ -25,8 +25,8 @@ use crate::{
     wire::FORMAT,
 };
 
-/// Fills the gaps between the entries that the suite applies with blank ones. Raft applies entries without gaps, and
-/// the state machine checks that.
+/// Pads index gaps with blank entries. openraft's suite skips indexes when applying, which real Raft never does and the
+/// state machine rejects.
 struct GapFiller(StateMachine, SnapshotStore);
 
 impl RaftStateMachine<TypeConfig> for GapFiller {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The default number of log entries to retain before the snapshot index.
 pub const KEPT_BEHIND_SNAPSHOT: u64 = 100_000;
-/// The default number of bytes of log after which a snapshot is needed.
+/// The default log growth, in bytes, that triggers a snapshot.
 pub const SNAPSHOT_AFTER_BYTES: u64 = 8 << 20;
 
 /// The heartbeat interval and the election timeouts.
@@ -19,7 +19,7 @@ pub struct Timings {
 }
 
 impl Timings {
-    /// Returns the time after which an unresponsive node is presumed dead.
+    /// Returns the timeout before an unresponsive node is presumed dead.
     pub(super) fn liveness_timeout(&self) -> Duration {
         self.election_max * 2
     }

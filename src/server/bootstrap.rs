@@ -1,9 +1,8 @@
 //! Bootstraps a new cluster from the nodes in `--initial-cluster`.
 //!
-//! The node that `--initial-cluster` lists first creates the cluster once *all* listed nodes respond and are empty. It
-//! generates a cluster id, stores it durably, and sends it to the other nodes. Each of them stores it before it
-//! responds. Only then does the first node start the log. Before a node has a cluster, it casts no votes and appends
-//! nothing.
+//! The first node in `--initial-cluster` creates the cluster once *all* listed nodes are reachable and empty. It
+//! generates a cluster id, persists it, and sends it to the other nodes, which persist it before responding. When all
+//! have responded, the first node initializes the log. A node neither votes nor appends until it has a cluster id.
 //!
 //! If a node has no data but its peers already have a running cluster, the node has lost its disk or was never a
 //! member. It must not rejoin under its old id, so it exits.
@@ -52,7 +51,7 @@ pub(super) struct Bootstrap {
     name: NodeName,
     client_address: String,
     data_dir: DataDir,
-    /// True once this node knows that its cluster has started its log.
+    /// True once this node knows that its cluster has initialized its log.
     is_complete: Arc<AtomicBool>,
     identity_saved: Arc<Notify>,
 }
@@ -74,14 +73,14 @@ impl Bootstrap {
     }
 
     /// Waits until this node has a durable identity, and returns it. If this node has created the cluster, also returns
-    /// the members with which it must initialize the log.
+    /// the initial members to write to the log.
     pub(super) async fn join(
         &self,
         nodes: &NodeList,
         peers: &Peers,
     ) -> Result<(Identity, Option<Vec<Member>>), ServerError> {
         let is_first = match self.data_dir.identity() {
-            // This node has crashed between storing its identity and starting the log.
+            // Resume the bootstrap: this node crashed after storing its identity but before initializing the log.
             Some(identity) if identity.node_id == FIRST_NODE && !self.is_complete.load(Ordering::SeqCst) => true,
             Some(identity) => return Ok((identity.clone(), None)),
             None => nodes.first().is_some_and(|(name, _)| *name == self.name),
@@ -157,7 +156,7 @@ impl Bootstrap {
         Ok((infos, missing))
     }
 
-    /// Stores the cluster id, or a new one, on this node and then on all other members.
+    /// Persists the cluster id locally and then on all other members. Generates an id if `cluster_id` is `None`.
     async fn create_cluster(
         &self,
         cluster_id: Option<ClusterId>,
@@ -257,8 +256,8 @@ pub(super) async fn check_members(
     let others = initial_cluster.iter().filter(|node| !is_member(node.1.as_str()));
     let nodes = members.iter().map(|member| (&member.name, &member.peer_address));
     for (name, address) in nodes.chain(others.map(|(name, address)| (name, address))) {
-        // Unreachable nodes can be skipped, because every later call carries the cluster id. A node with another name
-        // has merely taken over the former address of a member.
+        // Unreachable nodes can be skipped, because every later call carries the cluster id. A different name just
+        // means that another node has reused a member's old address.
         if *name != identity.name
             && let Ok(hello) = peers.hello(address).await
             && hello.name == name.as_str()

@@ -1,7 +1,7 @@
 //! Monitors the disk of the data directory.
 //!
-//! A disk already counts as full while it still has space for the next snapshot, for renewals and for removals. Without
-//! a new snapshot, the log can't be purged, and the disk would stay full forever. See ADR 13.
+//! A disk is declared full early, while it still has space for the next snapshot, renewals and removals. Without a new
+//! snapshot, the log can't be purged, and the disk would stay full forever. See ADR 13.
 //!
 //! If a disk write hangs, the node exits, so that another node can lead.
 
@@ -16,21 +16,21 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The free space below which a disk counts as full, however small the registry is.
+/// The lower bound on the disk-full threshold, regardless of the registry's size.
 const FULL_THRESHOLD_MIN_BYTES: u64 = 96 << 20;
 /// The free space required in addition to 1.25 times the size of the next snapshot.
 const HEADROOM_BYTES: u64 = 32 << 20;
-/// The margin above the full threshold within which a full disk stays `Full` and any other disk is `Low`.
+/// The hysteresis band above the full threshold. Within it, a disk is `Low` unless it was already `Full`.
 const HYSTERESIS_BYTES: u64 = 32 << 20;
-/// The age at which an unfinished write is logged.
+/// A write pending for longer than this is logged as slow.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(2);
-/// The age at which an unfinished write counts as hung, which is fatal.
+/// A write pending for longer than this is considered hung, which is fatal.
 const HUNG_WRITE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// The minimum gap between two checks that counts as a pause of the process.
+/// A longer gap between two checks means that the process was paused.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// Measures for how long this process has been running without a pause.
+/// Measures how long this process has been running without a pause.
 ///
 /// If the process or its machine was suspended for 15 s, an unfinished write is at least 15 s old, although the disk
 /// had no time to finish it. Without this correction, all nodes of a suspended cluster would exit on resume.
@@ -67,7 +67,8 @@ pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal:
         let running_for = pauses.running_for(Instant::now());
         let stats = log.stats();
         is_slow = check_write_age(&fatal, is_slow, stats.oldest_write_age.min(running_for));
-        // Reading the free space may never return if the disk hangs, and must not keep this loop from detecting that.
+        // `statvfs` can block forever on a hung disk. Run it in the background so that this loop still detects the
+        // hang.
         let mut task = pending_task.take().unwrap_or_else(|| {
             let data_dir = data_dir.clone();
             tokio::task::spawn_blocking(move || free_bytes(&data_dir, space == DiskSpace::Enough))
@@ -103,7 +104,7 @@ fn free_bytes(data_dir: &DataDir, allocate_reserve: bool) -> io::Result<u64> {
     Ok(data_dir.free_bytes()? + data_dir.reserve_bytes())
 }
 
-/// Returns the free space below which a disk counts as full.
+/// Returns the free space below which a disk is considered full.
 fn full_threshold(next_snapshot: u64) -> u64 {
     next_snapshot
         .saturating_add(next_snapshot / 4)
@@ -136,7 +137,7 @@ fn log_change(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes
     }
 }
 
-/// Logs a slow write and reports a hung one as fatal. Returns whether the disk is slow.
+/// Logs a slow write and reports a hung one as fatal. Returns true if the disk is slow.
 fn check_write_age(fatal: &Fatal, was_slow: bool, write_age: Duration) -> bool {
     if write_age > HUNG_WRITE_THRESHOLD {
         fatal.report(format!(
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_hung_write_ends_node() {
+    fn only_hung_write_is_fatal() {
         let fatal = Fatal::default();
         assert!(!check_write_age(&fatal, false, Duration::from_millis(500)));
         assert!(check_write_age(&fatal, false, Duration::from_secs(3)));

@@ -1,17 +1,17 @@
 //! The file descriptor limit, and the share of it that clients may use.
 //!
-//! A database that can't open its next file stops the node. Clients therefore never get the last file descriptors,
-//! which are reserved for the log, the snapshots and the other nodes.
+//! The node stops if RocksDB can't open a file, so clients must not be able to exhaust the descriptors. Some are
+//! reserved for the log, snapshots and peer connections.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The number of file descriptors that clients never get: 128 connections from other nodes, a few dozen to them, and
-/// the database's files.
+/// File descriptors reserved for internal use: 128 inbound peer connections, a few dozen outbound ones, and the
+/// database's files.
 const RESERVED_FILES: u64 = 384;
-/// The number of file descriptors below which the node logs a warning.
+/// The node logs a warning if its limit is lower than this.
 const WARNING_THRESHOLD: u64 = 1_024;
 
-/// Raises the limit to the hard limit. Many systems start with 1,024, because of programs that use `select`.
+/// Raises the soft limit to the hard limit. Many systems default to 1,024 for compatibility with `select`.
 pub(super) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -39,7 +39,7 @@ fn client_share(files: Option<u64>, limit: usize) -> usize {
     let Some(files) = files else {
         return limit;
     };
-    // If there are few file descriptors, clients get at least an eighth of them.
+    // Even with a very low limit, clients get at least an eighth of the descriptors.
     let available = files.saturating_sub(RESERVED_FILES).max(files / 8);
     usize::try_from(available).map_or(limit, |available| available.min(limit))
 }

@@ -34,7 +34,7 @@ const NO_CLUSTER: (StatusCode, &str) = (
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The node, once it has joined its cluster, and its log.
+/// The handlers' state: the node (unset until it has joined its cluster) and its log.
 type HttpState = State<(Arc<OnceLock<Node>>, LogStore)>;
 
 /// Returns the routes. Until `node` is set, the node is live but not ready.

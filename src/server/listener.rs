@@ -22,9 +22,8 @@ use crate::{
     service::Api,
 };
 
-/// The maximum number of connections that wait to be accepted; the kernel's `net.core.somaxconn` may lower it. After a
-/// restart, all clients connect at once. A client whose connection is dropped retries after 1, 3 and 7 s, and short
-/// leases have expired by then.
+/// The listen backlog, capped by `net.core.somaxconn`. It is large because all clients reconnect at once after a
+/// restart. A dropped SYN is retransmitted after 1, 3 and 7 s, which is long enough for short leases to expire.
 const BACKLOG: u32 = 4_096;
 /// The maximum number of client connections. The file descriptor limit may lower it.
 const CLIENTS_MAX: usize = 20_000;
@@ -71,7 +70,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,
     };
-    // A restarted node must not wait until the connections of the previous process have timed out.
+    // Let a restarted node bind while the previous process's connections are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
@@ -90,7 +89,7 @@ pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationTok
     let mut logged_at: Option<Instant> = None;
     while let Some(connection) = stop.run_until_cancelled(acceptor.accept()).await {
         if let Some(connection) = connection {
-            // Polling a token locks it, so each connection gets its own.
+            // Polling a cancellation token takes a lock, so use a child token per connection to avoid contention.
             tasks.spawn(serve_connection(connection, api.clone(), stop.child_token()));
         } else if logged_at.is_none_or(|time| time.elapsed() > LOG_INTERVAL) {
             logged_at = Some(Instant::now());
@@ -136,7 +135,7 @@ async fn serve_connection(connection: Connection, api: Api, stop: CancellationTo
     }
 }
 
-/// Adds advice to the most common errors of binding a port.
+/// Adds a hint to common bind errors.
 fn with_hint(error: io::Error) -> io::Error {
     let hint = match error.kind() {
         io::ErrorKind::AddrInUse => "another process, perhaps another node, uses the port",
@@ -152,7 +151,7 @@ mod tests {
 
     use super::*;
 
-    /// More than the 128 that tokio's `TcpListener::bind` allows.
+    /// Exceeds the backlog of 128 used by tokio's `TcpListener::bind`.
     const CLIENTS: usize = 500;
 
     #[tokio::test]

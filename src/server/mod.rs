@@ -27,11 +27,11 @@ use crate::{
 };
 
 /// The maximum number of threads for Raft and the peer port. Raft does most of its work sequentially, so more threads
-/// would only wake each other.
+/// would only add wakeup overhead.
 const RAFT_THREADS_MAX: usize = 2;
 /// The number of CPUs per Raft thread. The API runtime gets a thread for each remaining CPU.
 const CPUS_PER_RAFT_THREAD: usize = 4;
-/// The maximum time that a runtime may take to stop.
+/// The shutdown timeout for each runtime.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs one node of a cluster
@@ -70,7 +70,7 @@ pub enum ServerError {
     System {
         /// The operation that failed.
         context: String,
-        /// The error of the operating system.
+        /// The underlying OS error.
         #[source]
         error: std::io::Error,
     },

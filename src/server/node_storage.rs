@@ -41,8 +41,8 @@ impl NodeStorage {
         }
     }
 
-    /// Deliberately blocks the main thread, and so delays signals: RocksDB can abort a process that exits while another
-    /// thread is using a database.
+    /// Deliberately blocks the main thread to defer signal handling: RocksDB can abort if the process exits while
+    /// another thread is using the database.
     fn try_open(config: &Config) -> Result<Self, ServerError> {
         let data_dir = DataDir::open(&config.data_dir)?;
         let fatal = Fatal::default();
@@ -51,8 +51,8 @@ impl NodeStorage {
             LogStore::open(&data_dir, move |error| fatal.report(error.to_string()))
         };
         if let Err(OpenError::DiskFull(..)) = log {
-            // This deletes half-written snapshots, which may be what fills the disk. The log is opened first, because
-            // data written by a newer release must not be changed.
+            // Opening the snapshot store deletes partial snapshots, which may be what filled the disk. It must come
+            // after opening the log, whose format check keeps us from modifying a newer release's data.
             SnapshotStore::open(&data_dir)?;
         }
         let log = log?;

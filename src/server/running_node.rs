@@ -28,11 +28,11 @@ use crate::{
     watch::{Hub, HubLimits},
 };
 
-/// The maximum time that a restarting node waits for the cluster ids of its peers.
+/// The timeout for checking the peers' cluster ids after a restart.
 const CHECK_MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for transferring the leadership and draining the calls and connections at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
-/// The timeout of a graceful shutdown. Together with stopping both runtimes, shutdown takes less than 10 s.
+/// The graceful shutdown timeout, chosen so that the process exits within 10 s, including runtime shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(7);
 
 pub(super) struct RunningNode {
@@ -149,7 +149,7 @@ impl RunningNode {
     }
 
     /// Closes streams and connections, stops Raft and closes the log. With `transfer_leadership`, first transfers the
-    /// leadership, which is useless if the whole cluster stops.
+    /// leadership, which callers skip when stopping the whole cluster.
     pub(super) async fn shut_down(self, transfer_leadership: bool) {
         let drain = async {
             if transfer_leadership {

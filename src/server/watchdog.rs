@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use crate::{node::Node, raft::Fatal, telemetry};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The stall duration after which the leadership is transferred. The proposer's loop runs at least every 100 ms.
+/// A stall this long triggers a leadership transfer. A healthy proposer loop runs at least every 100 ms.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
-/// The stall duration after which the process exits.
+/// A stall this long is fatal.
 const EXIT_AFTER: Duration = Duration::from_secs(10);
-/// The maximum time for a graceful exit. After that, the process is aborted.
+/// The grace period for a clean exit before the process is aborted.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -34,8 +34,8 @@ impl StallDetector {
         }
     }
 
-    /// Returns for how long the counter hasn't advanced. Must be called every [`CHECK_INTERVAL`]. If a call comes much
-    /// later, the process was suspended or got no CPU time, so the counter couldn't change either.
+    /// Returns how long the counter has been stalled. Must be called every [`CHECK_INTERVAL`]. Long gaps between calls
+    /// are capped: they mean that the whole process was suspended or starved of CPU.
     fn check(&mut self, counter: u64, now: Instant) -> Duration {
         let elapsed = now.duration_since(self.checked_at).min(2 * CHECK_INTERVAL);
         self.checked_at = now;
@@ -74,7 +74,7 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
         }
     }
     fatal.report(format!("the API's threads were stuck for {} s", EXIT_AFTER.as_secs()));
-    // The main thread now exits the process. Abort if that thread is stuck as well.
+    // The fatal error makes the main thread exit. Abort if that thread is stuck as well.
     tokio::time::sleep(EXIT_TIMEOUT).await;
     telemetry::flush();
     std::process::abort();

@@ -45,7 +45,7 @@ pub struct DataDir(Arc<Inner>);
 struct Inner {
     path: PathBuf,
     identity: OnceLock<Identity>,
-    /// Serializes the calls of `save_identity`.
+    /// Serializes calls to `save_identity`.
     identity_lock: Mutex<()>,
     /// The lock file. Dropping it releases the lock.
     _lock: File,
@@ -192,8 +192,8 @@ fn lock(directory: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Revokes the permissions of other users. A directory with unknown files is left as it is, because it may be a home
-/// directory, for example.
+/// Removes group and world permissions. Skips a directory that contains unknown files, since it may have other uses,
+/// for example as a home directory.
 fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
     let mode = fs::metadata(path).context("access", path)?.permissions().mode();
     if mode & 0o077 == 0 {

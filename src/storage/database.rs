@@ -27,15 +27,14 @@ const BLOCK_CACHE_BYTES: usize = 4 << 20;
 /// The size of the write buffer for markers. They are a few hundred bytes that are overwritten often, so a small buffer
 /// saves memory, and its flushes write little.
 const MARKERS_BUFFER_BYTES: usize = 1 << 20;
-/// The maximum size of the write-ahead log that opening may have to replay, in write buffers.
+/// The write-ahead log size limit, as a multiple of the write buffer size. It bounds the replay on open.
 const WAL_MAX_BUFFERS: u64 = 3;
-/// The number of bytes that a sequential read requests at once.
+/// The readahead size for sequential reads.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 const INFO_LOG_MAX_BYTES: usize = 4 << 20;
 const INFO_LOGS_MAX: usize = 4;
 const MANIFEST_MAX_BYTES: usize = 4 << 20;
-/// The interval at which table files are synced while they are written. A single large sync at the end would delay the
-/// syncs of the log.
+/// Table files are synced in increments of this many bytes. One large sync at the end would stall log fsyncs.
 const TABLE_BYTES_PER_SYNC: u64 = 1 << 20;
 
 /// An open database.
@@ -62,7 +61,7 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_paranoid_checks(true);
 
-    // There is only one writer thread, so any coordination of writers is overhead.
+    // There is only one writer thread, so writer coordination is pure overhead.
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_max_background_jobs(2);

@@ -44,7 +44,7 @@ pub enum Marker {
 }
 
 impl Marker {
-    /// All markers, in the order of their declaration.
+    /// All markers, in declaration order.
     pub(super) const ALL: [Self; 4] = [Self::Vote, Self::Committed, Self::Purged, Self::Acknowledged];
 
     pub(super) fn key(self) -> [u8; 1] {

@@ -20,11 +20,11 @@ use super::{
     log_writer::{Shared, State},
 };
 
-/// The free space that RocksDB needs to open the database and to continue.
+/// The free space that RocksDB needs to reopen the database and resume writing.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 /// The interval at which the writer checks for space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval at which the writer checks whether all reads that use the old database have completed.
+/// The poll interval while draining in-flight reads from the old database.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The location and settings of the log's database.
@@ -50,8 +50,8 @@ impl DatabaseConfig {
 }
 
 impl Shared {
-    /// Waits until the disk has space, and reopens the database. `is_retry` means that writing the same batch has
-    /// already failed after such a wait.
+    /// Waits until the disk has space, and reopens the database. `is_retry` is true if the same batch failed again
+    /// after an earlier recovery.
     ///
     /// # Errors
     /// `cause` if the store is closed meanwhile; otherwise, the reason why the database can't be opened.
@@ -73,11 +73,11 @@ impl Shared {
             }
         };
         let mut state = self.state.lock();
-        // After a failed retry, only a successful write shows that there is space.
+        // If a retry has failed, the reported free space is unreliable. Keep the flag set until a write succeeds.
         state.is_disk_full = is_retry && result.is_ok();
         state.resumed_at = Some(Instant::now());
         drop(state);
-        // Wake the reads that wait for the database.
+        // Wake readers blocked in `lock_for_read`.
         self.wake_callers.notify_all();
         result
     }
@@ -91,8 +91,8 @@ impl Shared {
         tracing::info!("log writes resumed");
     }
 
-    /// Waits until the file system reports space. A retry always waits at least once, because the previous report was
-    /// wrong. Returns false if the store is closed first.
+    /// Waits until the file system reports space. Retries always sleep first, because the last attempt failed even
+    /// though space was reported. Returns false if the store is closed first.
     fn wait_for_space(&self, mut is_retry: bool) -> bool {
         while std::mem::take(&mut is_retry) || !self.config.has_space() {
             let mut state = self.state.lock();
@@ -107,7 +107,7 @@ impl Shared {
     fn reopen_database(&self) -> Result<(), OpenError> {
         let database = self.state.lock().database.take();
         if let Some(database) = database {
-            // The database can't be opened again while a read still uses it.
+            // The database can't be reopened until in-flight reads have released it.
             while Arc::strong_count(&database) > 1 {
                 thread::sleep(READER_POLL_INTERVAL);
             }
@@ -118,7 +118,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Locks the store for a read from the disk. Waits while the database is being opened again.
+    /// Locks the store for a read from the disk. Waits while the database is being reopened.
     pub(super) fn lock_for_read(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         while state.database.is_none() && state.is_disk_full {

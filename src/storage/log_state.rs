@@ -6,14 +6,14 @@
 //!          ├──────────────────┼────────────────┼─────────────┤
 //! ```
 //!
-//! Entries before `tail_start` are on disk, and no pending write changes them except a purge. A reader that creates its
-//! view of the database while it holds the lock of this state therefore finds all of them.
+//! Entries before `tail_start` are on disk, and no pending write changes them except a purge. A database iterator
+//! created under the state lock is therefore guaranteed to see all of them.
 
 use std::{collections::VecDeque, ops::Range};
 
 use super::{encoding::RawEntry, error::StorageError};
 
-/// The memory that an entry in the tail needs in addition to its bytes.
+/// The per-entry memory overhead of the tail.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug)]
@@ -62,8 +62,8 @@ impl LogState {
         self.start..self.next
     }
 
-    /// Returns true if entries before the start were purged. If so, the first entry of an empty log must be at the
-    /// start.
+    /// Returns true if entries before the start were purged. A purged log can't restart at an arbitrary index, even
+    /// when empty.
     pub(super) fn is_purged(&self) -> bool {
         self.is_purged
     }
@@ -73,11 +73,11 @@ impl LogState {
         self.durable_end
     }
 
-    /// Appends the entries of write number `sequence`. Returns true if this moved the start of the log. An empty
-    /// log from which nothing was purged may start at any index.
+    /// Appends the entries of write number `sequence`. Returns true if this moved the start of the log. An empty log
+    /// that has never been purged may start at any index.
     ///
     /// # Errors
-    /// [`StorageError::Order`] if the entries don't follow the last one or each other. None of them is appended then.
+    /// [`StorageError::Order`] if the entries would leave a gap or overlap. Nothing is appended in that case.
     pub(super) fn append(&mut self, entries: &[RawEntry], sequence: u64) -> Result<bool, StorageError> {
         let Some(first) = entries.first() else { return Ok(false) };
         let is_new = self.start == self.next && !self.is_purged;
@@ -168,7 +168,7 @@ impl LogState {
         self.tail.push_back(TailEntry { entry, sequence });
     }
 
-    /// Removes the oldest entries from the tail while it is too large, but only those that are on disk.
+    /// Evicts the oldest entries until the tail fits its limit. Only durable entries can be evicted.
     fn evict(&mut self) {
         while self.tail_bytes > self.tail_max_bytes && self.tail_start() < self.durable_end {
             let Some(oldest) = self.tail.pop_front() else { break };

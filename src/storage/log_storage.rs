@@ -10,14 +10,14 @@ use super::{
     log_writer::Done,
 };
 
-/// A log of opaque entries, with markers. Writes are readable immediately, and reach the disk in the order of the
-/// calls. `done` is called once a write has been synced. After a failed write, no later write succeeds. A write
-/// blocks only while the queue of pending writes is full.
+/// A log of opaque entries, with markers. Writes are readable immediately, and reach the disk in submission order.
+/// `done` is called once a write has been synced. After a failed write, no later write succeeds. A write blocks only
+/// while the queue of pending writes is full.
 pub trait LogStorage: Debug + Send + Sync + 'static {
-    /// Appends entries. Without entries, `done` is called once all earlier writes are on disk.
+    /// Appends entries. If `entries` is empty, `done` is called once all earlier writes are on disk.
     ///
     /// If the entries would leave a gap or overlap, none is appended, and `done` receives [`StorageError::Order`]. An
-    /// empty log from which nothing was purged may start at any index.
+    /// empty log that has never been purged may start at any index.
     fn append(&self, entries: Vec<RawEntry>, done: Done);
 
     /// Writes a marker. Without `done`, the marker becomes durable only with the next synced write.
@@ -46,7 +46,7 @@ pub trait LogStorage: Debug + Send + Sync + 'static {
     /// The store is stopped or closed, or an entry is damaged.
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError>;
 
-    /// Like [`LogStorage::read`], but never blocks. Returns `None` if it would have to.
+    /// Like [`LogStorage::read`], but never blocks. Returns `None` if the entries aren't in memory.
     ///
     /// # Errors
     /// The store is stopped or closed.

@@ -1,7 +1,7 @@
-//! The log with its markers. Any thread can use a handle to it, while a single thread writes to the database.
+//! The on-disk log and its markers. Handles can be used from any thread; a single writer thread updates the database.
 //!
-//! Writes are put into memory and into a bounded queue. They are readable immediately, and reach the disk in the same
-//! order. One sync covers many of them. [`super`] lists the guarantees.
+//! Writes are applied in memory, where they are readable immediately, and then flushed in order through a bounded
+//! queue. Many writes share one fsync (group commit). [`super`] lists the guarantees.
 
 use std::{
     ops::Range,
@@ -25,14 +25,14 @@ use super::{
     log_writer::{Done, Operation, Shared, State},
 };
 
-/// The start of the first line of the `log-format` file, which is followed by [`FORMAT`].
+/// The prefix of the `log-format` file's first line. [`FORMAT`] follows it.
 const FORMAT_TITLE: &str = "roster log ";
 const FORMAT: u32 = 1;
 
 /// The memory limits of a log.
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
-    /// The maximum size of the newest entries that are kept in memory. Entries that wait for the disk can exceed it.
+    /// The size limit of the in-memory tail. Entries that aren't durable yet are kept even if they exceed it.
     pub tail_max_bytes: usize,
     /// The size of RocksDB's write buffer. There are at most three of them.
     pub write_buffer_bytes: usize,
@@ -96,7 +96,7 @@ impl LogStore {
         Self::open_with(data_dir, LogLimits::default(), on_fatal)
     }
 
-    /// Like [`LogStore::open`], with other limits.
+    /// Like [`LogStore::open`], with custom limits.
     ///
     /// # Errors
     /// See [`LogStore::open`].
@@ -110,8 +110,8 @@ impl LogStore {
         if let Some(text) = &format {
             durable::parse(&format_path, text, FORMAT_TITLE, FORMAT).map(drop)?;
         }
-        // The format file and the identity are written after the log has been created. A lost log must not be
-        // recreated, because it may have contained a vote.
+        // The format file and the identity are written after the log is created, so either one implies that a log
+        // existed. A lost log must not be recreated, because it may have contained a vote.
         let must_exist = format.is_some() || data_dir.identity().is_some();
         let config = DatabaseConfig {
             data_dir: data_dir.clone(),
@@ -169,7 +169,7 @@ impl LogStorage for LogStore {
     }
 
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
-        // Without `done`, the next write reports that the store has stopped.
+        // Errors go to `done`. If there is no callback, a stopped store is still reported by the next write.
         let _ = self.0.shared.submit(done, |state| {
             if marker == Marker::Purged {
                 return Err(StorageError::InvalidOperation(

@@ -32,8 +32,8 @@ const OVERHEAD_BYTES: usize = 64;
 const DEFERRED_MAX_WRITES: usize = 64;
 /// The maximum delay of writes that need no sync. After a `kill -9`, the commit marker must be at most 50 ms stale.
 const DEFERRED_MAX_DELAY: Duration = Duration::from_millis(40);
-// Each deleted range slows down reads a little, so purged entries are only deleted once there are this many of them, or
-// once this many bytes have been written since the last deletion.
+// Every range tombstone slows down reads a little, so deletion of purged entries is batched until this many entries
+// have accumulated, or this many bytes have been written since the last deletion.
 const DELETE_AFTER_ENTRIES: u64 = 8_192;
 const DELETE_AFTER_BYTES: usize = 16 << 20;
 
@@ -96,12 +96,12 @@ pub(super) struct State {
     pub(super) failure: Option<StorageError>,
     pub(super) is_closing: bool,
     pub(super) is_disk_full: bool,
-    /// The last time at which writing resumed after a full disk.
+    /// The last time writing resumed after a full disk.
     pub(super) resumed_at: Option<Instant>,
     pub(super) next_sequence: u64,
     queue: VecDeque<QueuedWrite>,
     queued_bytes: usize,
-    /// The time from which the age of the batch in progress is measured.
+    /// The time the in-flight batch was queued, used for `oldest_write_age`.
     batch_queued_at: Option<Instant>,
     /// True while the writer thread sleeps without a timeout, and must be woken even for a write that needs no sync.
     is_writer_idle: bool,
@@ -222,7 +222,7 @@ pub(super) struct Shared {
     pub(super) wake_writer: Condvar,
     /// Signals that there may be space in the queue, or that the database is open again.
     pub(super) wake_callers: Condvar,
-    /// Also keeps the data directory locked.
+    /// The settings for reopening the database. Holding them also keeps the data directory locked.
     pub(super) config: DatabaseConfig,
     on_fatal: OnFatal,
 }
@@ -320,7 +320,7 @@ impl Shared {
     /// Waits until a batch is ready. Returns `None` if the store is closing and the queue is empty.
     fn wait_for_batch(&self) -> Option<MutexGuard<'_, State>> {
         let mut state = self.state.lock();
-        // A commit marker usually follows an append. Sleeping with a timeout saves waking this thread for the marker.
+        // A commit marker usually follows an append. A timed wait picks it up without an explicit wakeup.
         if state.queue.is_empty() && !state.is_closing {
             self.wake_writer.wait_for(&mut state, DEFERRED_MAX_DELAY);
         }
@@ -337,7 +337,7 @@ impl Shared {
         (!state.queue.is_empty()).then_some(state)
     }
 
-    /// Writes a batch. If the disk is full, waits for space and writes it again.
+    /// Writes a batch. If the disk is full, waits for space and retries.
     fn write_with_retry(&self, batch: &[QueuedWrite], sync: bool) -> Result<(), StorageError> {
         let mut result = self.write(batch, sync);
         let mut is_retry = false;

@@ -10,15 +10,15 @@
 //!   snapshots/         one file per snapshot (snapshot_file.rs)
 //! ```
 //!
-//! Writes take effect in the order in which they are submitted. A write is confirmed after it has been synced, and then
-//! survives `kill -9` and power loss.
+//! Writes take effect in the order in which they are submitted. A write is acknowledged after it has been synced, and
+//! then survives `kill -9` and power loss.
 //!
 //! Every entry, marker and file has a checksum. Damage is reported as an error with its location; nothing is repaired
-//! or dropped. The only exception is the torn tail of the write-ahead log, which contains nothing that was confirmed.
-//! There is deliberately no way to salvage a damaged log: the operator removes the member and adds a new one.
+//! or dropped. The only exception is the torn tail of the write-ahead log, which contains no acknowledged writes. There
+//! is deliberately no way to salvage a damaged log: the operator removes the member and adds a new one.
 //!
-//! After a failed write or sync, this process writes and confirms nothing more. A full disk is the exception: the log
-//! waits for space, reopens its database and retries the unconfirmed writes.
+//! After a failed write or sync, all further writes are rejected. A full disk is the exception: the log waits for
+//! space, reopens its database and retries the unacknowledged writes.
 //!
 //! This module doesn't interpret the bytes that it stores. No other module uses RocksDB.
 

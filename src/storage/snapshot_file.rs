@@ -108,7 +108,7 @@ impl SnapshotFile {
     }
 
     /// Returns a reader for the whole file, including the footer. It is used to send the snapshot to another node,
-    /// which verifies it. Reading blocks.
+    /// which verifies it. Reads are blocking.
     #[must_use]
     pub fn bytes(&self) -> SnapshotBytes {
         SnapshotBytes {

@@ -32,10 +32,10 @@ const EXTENSION: &str = "snapshot";
 /// The number of decimal digits of the log index in a file name. It is padded with zeros, so that names sort by index.
 const INDEX_DIGITS: usize = 20;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
-/// The number of bytes of a deleted file that are freed at once.
+/// A deleted file is truncated in increments of this many bytes.
 const FREE_STEP_BYTES: u64 = 4 << 20;
 const FREE_STEP_PAUSE: Duration = Duration::from_millis(5);
-/// The interval at which the rename of a received snapshot is retried while the disk is full.
+/// The retry interval for renaming a received snapshot on a full disk.
 const RENAME_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The snapshots in a data directory. Clones are handles to the same store. All methods block on disk I/O.
@@ -103,9 +103,8 @@ impl SnapshotStore {
         self.0.data_dir.free_bytes()
     }
 
-    /// Returns the free space if it is too small for a snapshot of `size_bytes`. If the snapshot fits only without
-    /// the reserved space, deletes the reserve file. This is worth it, because the log is purged after a new snapshot,
-    /// which frees more space.
+    /// Returns the available bytes if a snapshot of `size_bytes` doesn't fit, or `None` if it does. Deletes the reserve
+    /// file if that makes the snapshot fit. This pays off because a new snapshot lets the log be purged.
     #[must_use]
     pub fn shortage(&self, size_bytes: u64) -> Option<u64> {
         let data_dir = &self.0.data_dir;
@@ -146,7 +145,7 @@ impl SnapshotStore {
         })
     }
 
-    /// Starts to receive the snapshot file of another node. `size_bytes` includes the footer.
+    /// Starts receiving a snapshot file from another node. `size_bytes` includes the footer.
     ///
     /// # Errors
     /// See [`SnapshotStore::create`]. [`StorageError::DamagedSnapshot`] if the file is too short for a snapshot.
@@ -162,7 +161,7 @@ impl SnapshotStore {
         })
     }
 
-    /// Makes a synced partial file the latest snapshot: renames it, syncs the directory, and only then deletes the
+    /// Makes a synced partial file the latest snapshot: renames it, syncs the directory, and finally deletes the
     /// previous snapshot. Does nothing if the store already has a newer snapshot.
     fn commit(&self, partial: &SnapshotFile) -> Result<SnapshotFile, StorageError> {
         let directory = self.directory();
@@ -232,8 +231,8 @@ impl SnapshotWriter {
     /// only readable through the returned handle.
     ///
     /// # Errors
-    /// [`StorageError::Failed`] if the snapshot can't be written. The previous snapshot still exists then. After a
-    /// failed sync of the directory, a restart may find either snapshot.
+    /// [`StorageError::Failed`] if the snapshot can't be written. The previous snapshot is left intact. After a failed
+    /// sync of the directory, a restart may find either snapshot.
     pub fn commit(mut self) -> Result<SnapshotFile, StorageError> {
         let partial = self.finish()?;
         self.store.commit(&partial)
@@ -273,14 +272,14 @@ impl Write for SnapshotWriter {
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
-        // After a commit, no file has this path.
+        // This is a no-op if a commit has already renamed the file.
         if let Err(error) = durable::remove_if_exists(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "cannot delete partial snapshot");
         }
     }
 }
 
-/// Writes the snapshot file of another node as it arrives. Dropping this value without a commit deletes the file.
+/// Writes a snapshot file from another node as it arrives. Dropping this value without a commit deletes the file.
 #[derive(Debug)]
 pub struct ReceivedSnapshot {
     writer: SnapshotWriter,

@@ -1,11 +1,11 @@
 //! Checks RocksDB's write-ahead logs before RocksDB replays them.
 //!
-//! RocksDB rejects most damage itself, but doesn't name its location. Within the last 32 KiB of a file, it also
+//! RocksDB rejects most damage itself, but doesn't report its location. Within the last 32 KiB of a file, it also
 //! mistakes two kinds of damage for the end of the file, and silently drops everything after them: a length that points
 //! beyond the end, and zeros where a record should start.
 //!
-//! So this module reads the files first. An incomplete record at the end was never confirmed, and RocksDB drops it. A
-//! damaged record with another one after it is an error that names the file and the offset.
+//! So this module reads the files first. An incomplete record at the end was never acknowledged, and RocksDB drops it.
+//! A damaged record followed by a valid one is an error that names the file and the offset.
 //!
 //! ```text
 //! file    blocks of 32 KiB that contain physical records; a block trailer of fewer than 7 bytes is zero-filled
@@ -90,7 +90,7 @@ pub(super) fn read(mut file: impl Read) -> io::Result<Verdict> {
             return Ok(first_invalid.map_or(Verdict::Intact, |offset| Verdict::Torn { offset }));
         }
         let record_start = match first_invalid {
-            // The damage may hide where the next record starts in the same block. But each block starts with a record.
+            // Record boundaries may be lost in the damaged block, but every later block starts on one.
             Some(_) => scan_block(&block).0,
             None => match scan_block(&block) {
                 (_, None) => None,
@@ -145,7 +145,7 @@ fn record_length(bytes: &[u8]) -> Option<usize> {
     (masked_checksum == u32::from_le_bytes([a, b, c, d])).then_some(HEADER_BYTES + payload.len())
 }
 
-/// Returns true if a logical record starts here, either as a whole or with its first part.
+/// Returns true if a logical record starts here, either as a full record or as a first fragment.
 fn is_record_start(bytes: &[u8]) -> bool {
     matches!(bytes.get(HEADER_BYTES - 1), Some(1 | 2)) && record_length(bytes).is_some()
 }

@@ -1,4 +1,4 @@
-//! The log of the server: one line per event on stderr, as text or JSON.
+//! Server logging: one line per event on stderr, as text or JSON.
 
 mod output;
 
@@ -18,9 +18,9 @@ use tracing_subscriber::{
 
 use self::output::LogOutput;
 
-/// The default filter. It hides messages that help only the authors of libraries. For example, openraft warns many
-/// times a second that a node is unreachable, and h2 warns of every invalid frame that a client sends. openraft's
-/// heartbeat module logs errors only during shutdown.
+/// The default filter. It suppresses noise from dependencies. For example, openraft warns many times a second that a
+/// node is unreachable, and h2 warns of every invalid frame that a client sends. openraft's heartbeat module logs
+/// errors only during shutdown.
 const DEFAULT_FILTER: &str = "info,h2=error,hyper=error,tower=warn,openraft=error,openraft::core::heartbeat=off";
 
 /// The log output of this process, once logging has started.
@@ -52,13 +52,13 @@ pub fn dropped_lines() -> u64 {
     OUTPUT.get().map_or(0, LogOutput::dropped_lines)
 }
 
-/// Waits until all lines are written, but at most one second.
+/// Waits up to one second for buffered lines to be written.
 pub fn flush() {
-    // After a timeout, stderr isn't being read, and the lines are lost.
+    // Best effort: a timeout means that nothing is reading stderr, so there is nowhere to report it.
     let _ = Stderr.flush();
 }
 
-/// The stderr of this process. Once logging has started, writes use the queue of the log and never block.
+/// The stderr of this process. Once logging has started, writes go through the log buffer and never block.
 #[derive(Clone, Copy, Debug)]
 pub struct Stderr;
 
@@ -75,7 +75,7 @@ impl Write for Stderr {
     }
 }
 
-/// Aborts the process on a panic in any thread. Otherwise, a node that has lost a task could seem to be healthy.
+/// Aborts the process on a panic in any thread. Otherwise, a node with a dead task could still appear healthy.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();

@@ -15,7 +15,7 @@ use std::{
 
 use parking_lot::{Condvar, Mutex};
 
-/// The maximum size of the lines that wait to be written, in bytes.
+/// The size limit for buffered log lines.
 const BUFFER_MAX_BYTES: usize = 1 << 20;
 /// The maximum duration of a flush.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -66,7 +66,7 @@ impl Write for LogOutput {
         Ok(line.len())
     }
 
-    /// Waits until all lines are written, but at most [`FLUSH_TIMEOUT`].
+    /// Waits up to [`FLUSH_TIMEOUT`] for buffered lines to be written.
     fn flush(&mut self) -> io::Result<()> {
         let is_busy = |lines: &mut Lines| lines.is_writing || !lines.buffer.is_empty();
         let mut lines = self.0.lines.lock();
