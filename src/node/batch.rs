@@ -1,9 +1,8 @@
 //! Batches concurrent calls, because a log entry or a round trip costs about the same for one call as for a hundred.
 //!
-//! Calls wait in a [`Queue`]. A batch is ready when enough of them are waiting, or when the first one has waited for
-//! the batching window. The queue has one such [`Threshold`] for each number of batches in flight. While none is in
-//! flight, the threshold is capped at the number of calls outstanding when the last batch completed, so a single caller
-//! isn't delayed.
+//! Calls wait in a [`Queue`] until they fill a batch or the batching window elapses. This [`Threshold`] depends on how
+//! many batches are in flight. With none in flight, the target size is capped at the concurrency observed when the last
+//! batch completed, so a lone caller never waits for the window.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
 //! implement [`Batcher`]. See ADR 11.
@@ -122,7 +121,7 @@ pub(super) struct Queue<C> {
     waiting: VecDeque<(Instant, C)>,
     /// The total size of `waiting`.
     size: usize,
-    /// The size of the last batch, plus the size of the calls that were waiting when it completed.
+    /// Estimates the concurrency: the size of the last batch plus the queue size when that batch completed.
     expected_size: usize,
     last_completed_at: Instant,
     paused_until: Option<Instant>,
@@ -179,7 +178,7 @@ impl<C: Call> Queue<C> {
         self.waiting.iter().map(|(_, call)| call)
     }
 
-    /// Returns when the next batch is ready. Returns `None` if no call waits, or too many batches are in flight.
+    /// Returns the time the next batch is due, or `None` if the queue is empty or too many batches are in flight.
     pub(super) fn due(&self, in_flight: usize) -> Option<Instant> {
         let &(arrived_at, _) = self.waiting.front()?;
         let &Threshold { size, window } = self.thresholds.get(in_flight)?;
@@ -242,7 +241,7 @@ impl<C: Call> Queue<C> {
         }
     }
 
-    /// Puts the calls of a failed batch in front of the others, and pauses the queue briefly.
+    /// Requeues the calls of a failed batch at the front and starts a short backoff.
     pub(super) fn retry(&mut self, calls: Vec<C>) {
         let now = Instant::now();
         for call in calls.into_iter().rev() {

@@ -4,8 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// The time source for lease time, staleness bounds and forwarded deadlines. Local timeouts use tokio's clock.
 pub trait Clock: Send + Sync + 'static {
-    /// Returns the monotonic time since some fixed instant. It includes the time during which the machine was
-    /// suspended.
+    /// Returns monotonic time since an arbitrary epoch, including time spent in system suspend.
     fn now(&self) -> Duration;
     /// Returns the Unix time in milliseconds. It is for display only: no decision depends on it.
     fn wall_ms(&self) -> u64;
@@ -24,7 +23,7 @@ impl Clock for MachineClock {
     }
 
     fn wall_ms(&self) -> u64 {
-        // A wall clock before 1970 is wrong, but it must not stop a registry that doesn't depend on it.
+        // The wall clock is only informational, so clamp times before 1970 instead of failing.
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }

@@ -63,7 +63,7 @@ pub enum NodeError {
     /// A queue is full. Nothing was proposed.
     #[error("too many {what} are waiting on this node")]
     Overloaded {
-        /// The kind of calls that fill the queue.
+        /// The type of call whose queue is full, such as "writes".
         what: &'static str,
     },
     /// The cluster hasn't reached the requested revision yet.
@@ -83,7 +83,7 @@ pub enum NodeError {
         /// The limit.
         limit: usize,
     },
-    /// No quorum of the voters has free disk space. Nothing was proposed.
+    /// Too few voters have free disk space to form a quorum. Nothing was proposed.
     #[error("not enough free disk space on a quorum of nodes")]
     DiskFull,
 }

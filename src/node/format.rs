@@ -1,7 +1,8 @@
 //! Upgrades the cluster's data format once all members support a newer one (see [`FORMAT`](crate::wire::FORMAT)).
 //!
-//! The leader polls all members, learners included, until its own newest format is in use. It upgrades the format once
-//! all members have supported a newer one for the configured delay. Until then, any member can be downgraded.
+//! While the cluster uses an older format than the leader supports, the leader polls all members, including learners.
+//! It proposes the upgrade once every member has supported a newer format for the configured delay. Until then, any
+//! member can be rolled back to the previous release.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::{
     wire::request::Write,
 };
 
-/// The delay between all members supporting a newer format and the upgrade.
+/// The time to wait before upgrading, once all members support a newer format.
 pub const FORMAT_DELAY: Duration = Duration::from_secs(60);
 /// The number of times that the members are polled per [`FORMAT_DELAY`].
 const CHECKS_PER_DELAY: u32 = 12;

@@ -22,8 +22,8 @@ use crate::{
 };
 
 impl Node {
-    /// Serves a forwarded request, and never forwards it again. Except for `ConfirmLeader`, it fails unless this node
-    /// is the leader of the request's term.
+    /// Serves a forwarded request locally. All requests except `ConfirmLeader` fail unless this node is the leader in
+    /// the request's term.
     pub async fn forwarded(&self, from: NodeId, request: ForwardRequest) -> ForwardResponse {
         let ForwardRequest { seq, term, request } = request;
         let response = match request {

@@ -1,7 +1,7 @@
 //! Sends calls to the current leader.
 //!
 //! If this node is the leader, a call goes to the local proposer. Otherwise, it is forwarded to the leader over the
-//! forward stream. A call is retried only if it certainly wasn't applied, and only for a limited time.
+//! forward stream. A call is retried only if it definitely wasn't applied, and only for a limited time.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ use crate::{
     },
 };
 
-/// The maximum time that a call waits for a leader and a quorum. It is longer than an election, and shorter than the
-/// deadlines of most callers, so that they can still try another node.
+/// The timeout for finding a leader with a quorum. It is long enough to ride out an election, but short enough to leave
+/// most callers time to try another node.
 pub(super) const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The maximum duration of a call that needs a quorum, regardless of its deadline.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,7 +33,7 @@ pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A leader is considered to have lost its quorum after this long without a quorum acknowledgement.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The grace period for the leader's response, beyond the proposal deadline of a forwarded call.
+/// Extra time to wait for the leader's response after a forwarded call's proposal deadline.
 const FORWARD_GRACE: Duration = Duration::from_millis(500);
 
 /// The current leader, as far as this node knows.
@@ -195,7 +195,7 @@ impl Node {
         let leader_deadline = match self.0.leader_clock.convert(leader, term, propose_by) {
             Some(propose_by) => propose_by,
             None => {
-                // Request a read index only to sample the leader's clock. Even an error response contains it.
+                // Request a read index only to sample the leader's clock. Even an error response carries a reading.
                 let _ = self.read_index(Instant::now() + remaining()).await;
                 let converted = self.0.leader_clock.convert(leader, term, propose_by);
                 converted.ok_or(Failure::NotLeader)?
@@ -245,7 +245,7 @@ impl Node {
         }
     }
 
-    /// Converts a final failure to a client error.
+    /// Converts a failure that won't be retried to a client error.
     pub(super) fn to_node_error(&self, failure: Failure) -> NodeError {
         failure.into_error("writes", self.leader().map(|leader| leader.name.clone()))
     }

@@ -41,7 +41,7 @@ impl LeaderClock {
     pub(super) fn convert(&self, leader: NodeId, term: Term, deadline: Duration) -> Option<Duration> {
         let last = *self.0.lock();
         let last = last.filter(|last| (last.leader, last.term) == (leader, term))?;
-        // A deadline before `arrived_at` maps to the reading itself, which is already in the leader's past.
+        // Deadlines before `arrived_at` are clamped to the sample, so the leader sees them as expired.
         Some(last.leader_clock + deadline.saturating_sub(last.arrived_at))
     }
 }

@@ -53,7 +53,7 @@ use crate::{
     wire::request::{Consistency, ReadOptions, WatchStart},
 };
 
-/// The maximum time that a shutdown waits for a leadership transfer, and then for calls in flight.
+/// The timeout for each shutdown phase: transferring leadership and draining in-flight calls.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The components and settings of a node.
@@ -74,7 +74,7 @@ pub struct NodeParts {
     pub clock: Arc<dyn Clock>,
     /// The leader stops proposing if it hasn't heard from a quorum for this long. Set it to the election timeout.
     pub quorum_timeout: Duration,
-    /// The delay between all members supporting a newer format and the upgrade; see [`FORMAT_DELAY`].
+    /// The time to wait before upgrading, once all members support a newer format. See [`FORMAT_DELAY`].
     pub format_delay: Duration,
 }
 
@@ -179,7 +179,7 @@ impl Node {
         }
     }
 
-    /// Opens a watch. If it starts after a revision that this node hasn't reached, it waits on the read barrier first.
+    /// Opens a watch. Waits on the read barrier first if this node hasn't reached the start revision.
     pub async fn watch(&self, selector: Selector, start: WatchStart, deadline: Instant) -> Result<Watch, NodeError> {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
@@ -229,7 +229,7 @@ impl Node {
         self.hub().view().state.revision()
     }
 
-    /// Returns the states that are pinned for the later pages of lists.
+    /// Returns the states pinned for paginated lists.
     #[must_use]
     pub fn pins(&self) -> &Pins {
         &self.0.pins

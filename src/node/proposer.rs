@@ -48,7 +48,7 @@ const RENEWAL_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[
 const WRITES_MAX: usize = 16_384;
 /// The maximum encoded size of the writes that are waiting or in flight.
 const WRITES_MAX_BYTES: usize = 32 << 20;
-/// The maximum number of waiting calls that renew leases.
+/// The maximum number of queued renewal calls.
 const RENEWALS_MAX: usize = 4_096;
 /// The maximum encoded size of an entry's writes. A single write may exceed it.
 const ENTRY_MAX_BYTES: usize = 5 << 19;
@@ -93,7 +93,7 @@ impl<T> Caller<T> {
         (caller, response)
     }
 
-    /// Returns the reason why the call must not be proposed at `now`, if there is one.
+    /// Checks the call's term and deadline. Returns a failure if the call can no longer be proposed.
     fn failure(&self, leader_term: Option<Term>, now: Duration) -> Option<Failure> {
         if leader_term.is_none() || self.term.is_some_and(|term| Some(term) != leader_term) {
             return Some(Failure::NotLeader);
@@ -280,7 +280,7 @@ impl Proposer {
         (proposer, handle)
     }
 
-    /// Runs until `stop` is cancelled. Then it rejects the waiting calls, and completes those in flight.
+    /// Runs until `stop` is cancelled, then rejects queued calls and drains the entries in flight.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let leadership = self.raft.leadership();
         let mut in_flight = batch::run(&mut self, leadership, stop).await;
@@ -318,7 +318,7 @@ impl Proposer {
     /// Advances the lease clock if this node is the leader.
     fn step_clock(&mut self) {
         let Some(lead) = &mut self.lead else { return };
-        // `now` is read first, so the acknowledgement may seem older than it is, but never more recent.
+        // Read `now` first, so that the acknowledgement's age is never underestimated.
         let now = self.clock.now();
         let ack = self
             .raft
@@ -393,7 +393,7 @@ impl FinishedEntry {
     }
 }
 
-/// Merges lists of lease ids into one that is ascending and unique.
+/// Merges lists of lease ids into a sorted, deduplicated list.
 pub(super) fn merge_ids<'a>(lists: impl Iterator<Item = &'a Vec<LeaseId>>) -> Vec<LeaseId> {
     let mut merged = Vec::new();
     lists.for_each(|ids| merged.extend_from_slice(ids));

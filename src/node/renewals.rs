@@ -1,7 +1,8 @@
 //! Merges the renewals of many clients into a few messages for the leader.
 //!
 //! A failed message is retried, because duplicate renewals are harmless. If a renewal isn't confirmed in time, its
-//! client receives `Unconfirmed` and can renew at another node. This node still sends the renewal to the next leader.
+//! client receives `Unconfirmed` and can retry on another node. This node keeps retrying too, and sends the renewal to
+//! the next leader.
 
 use std::time::Duration;
 
@@ -21,12 +22,12 @@ use crate::{
 
 /// The upper bound on the renewal timeout. A renewal that times out is reported as unconfirmed.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The renewal timeout for a lease that this node doesn't know. The lease may be missing, or another node may just have
-/// granted it, perhaps with the shortest TTL.
+/// The renewal timeout for a lease that isn't in the local state. The lease may have just been granted through another
+/// node, so assume the minimum TTL.
 const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum number of waiting requests, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
-/// The first two concurrent messages are sent immediately, because the leader also batches renewals.
+/// Up to two in-flight messages skip the batching window, because the leader batches renewals anyway.
 const THRESHOLDS: &[Threshold] = &[
     Threshold::new(0, Duration::ZERO),
     Threshold::new(0, Duration::ZERO),

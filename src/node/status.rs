@@ -57,11 +57,11 @@ impl Node {
         }
     }
 
-    /// Hashes the state at exactly `index`, waiting until it is applied, or the current state if `index` is `None`.
-    /// Returns the log index and the hash.
+    /// Waits until `index` is applied and hashes the state at exactly that index. Hashes the current state if `index`
+    /// is `None`. Returns the log index and the hash.
     ///
     /// # Errors
-    /// The inner error is the applied index if the node has already passed `index`. The outer error is `NoQuorum` if
+    /// If the node is already past `index`, the inner error holds its applied index. The outer error is `NoQuorum` if
     /// the node doesn't reach `index` before the deadline, or `ShuttingDown`.
     pub async fn state_hash(
         &self,

@@ -1,4 +1,4 @@
-//! Accepts TCP connections within limits, for both the peer port and the client port.
+//! Accepts TCP connections on the peer and client ports, and enforces connection limits.
 //!
 //! A connection is *pending* until the HTTP/2 preface has arrived (only its length is checked), and is closed if that
 //! takes too long. If the process runs out of file descriptors, the accept loop backs off instead of spinning.
@@ -33,9 +33,9 @@ const PEER_OPTIONS: AcceptOptions = AcceptOptions {
 };
 /// The length of the HTTP/2 preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
-/// The maximum time that a connection over the limit waits for an evicted connection to close.
+/// The time that a new connection waits for an evicted connection to release its permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
-/// The pause after an accept that failed for lack of file descriptors or memory.
+/// The backoff after a failed accept, typically caused by running out of file descriptors or memory.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// The minimum interval between two log messages about failed accepts.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -233,7 +233,7 @@ mod tests {
         for _ in 0..PEER_OPTIONS.max_connections {
             let client = TcpStream::connect(address).await.unwrap();
             let mut node = incoming.next().await.unwrap().unwrap();
-            // The server also drops a connection when reading from it fails.
+            // Like the real server, drop the connection when a read fails.
             let reader = tokio::spawn(async move { node.read(&mut [0; 64]).await.map_err(|error| error.kind()) });
             sockets.push((client, reader));
         }

@@ -24,7 +24,7 @@ use crate::{
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The interval at which a connection is checked with a ping, even if it is idle.
+/// The HTTP/2 keepalive interval. Idle connections are pinged too.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for `Hello` and `Bootstrap` calls.
@@ -47,7 +47,7 @@ pub enum ConnectionClass {
     Forward,
 }
 
-/// The settings that a node needs to call others.
+/// The configuration for outbound peer connections.
 #[derive(Clone, Debug)]
 pub struct PeersConfig {
     /// The name of this node.
@@ -85,8 +85,8 @@ impl Peers {
         })
     }
 
-    /// Sets the identity of this node. Only `Hello` and `Bootstrap` can be called before that. Further calls have no
-    /// effect, because a node never changes its identity.
+    /// Sets this node's identity, which all RPCs except `Hello` and `Bootstrap` require. A node's identity never
+    /// changes, so calling this again is a no-op.
     pub fn set_identity(&self, cluster_id: ClusterId, node_id: NodeId) {
         self.identity.get_or_init(|| (cluster_id, node_id));
     }

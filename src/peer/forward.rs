@@ -39,7 +39,7 @@ use crate::{
 const QUEUE_CAPACITY: usize = 4_096;
 /// The maximum number of in-flight requests per node.
 pub(super) const IN_FLIGHT_MAX: usize = 8_192;
-/// The maximum number of requests that have been handed to the stream, but not to the transport yet.
+/// The maximum number of requests buffered between the stream and the transport.
 const OUTBOUND_MAX: usize = 64;
 /// The timeout for opening the stream, including the connection.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,8 +61,8 @@ type ForwardResult = Result<Forwarded, PeerError>;
 struct Job {
     term: Term,
     request: forward_request::Request,
-    /// Set by the task before it sends the request, or by the caller when it times out. The request is only sent if the
-    /// task sets the flag first.
+    /// Settles the race between sending and timing out. The task sets this flag before sending, and the caller sets it
+    /// on timeout. The request is sent only if the task wins.
     is_claimed: Arc<AtomicBool>,
     response_tx: oneshot::Sender<ForwardResult>,
 }
@@ -75,7 +75,7 @@ pub(super) struct ForwardConnection {
 }
 
 impl ForwardConnection {
-    /// Creates a connection that opens its stream for the first request. `metadata` is sent when the stream opens.
+    /// Creates a connection that opens its stream lazily. `metadata` is sent when the stream opens.
     pub(super) fn new(client: PeerClient<Channel>, metadata: MetadataMap, runtime: &Handle) -> Self {
         let (jobs, jobs_rx) = mpsc::channel(QUEUE_CAPACITY);
         let task = runtime.spawn(run(client, metadata, jobs_rx));
@@ -133,7 +133,7 @@ async fn run(client: PeerClient<Channel>, metadata: MetadataMap, jobs: mpsc::Rec
 
 type ForwardStream = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
 
-/// Opens a stream. Requests are sent only after the other node has accepted it, so none has been sent if this fails.
+/// Opens a stream and waits for the peer to accept it. On failure, no request has been sent.
 async fn open(mut client: PeerClient<Channel>, metadata: &MetadataMap) -> Result<ForwardStream, PeerError> {
     let (outbound, requests) = mpsc::channel(OUTBOUND_MAX);
     let request = Request::from_parts(metadata.clone(), Extensions::default(), ReceiverStream::new(requests));
@@ -163,7 +163,7 @@ async fn serve(
             biased;
             message = inbound.message() => {
                 let Ok(Some(ForwardResponse { seq, response, clock_ns })) = message else { return };
-                // A response of an unknown kind drops the sender, so the caller sees an unknown outcome.
+                // If the response type is unrecognized, drop `response_tx`. The caller sees an unknown outcome.
                 if let (Some(response_tx), Some(response)) = (pending.remove(&seq), response) {
                     let _ = response_tx.send(Ok(Forwarded { response, clock: Duration::from_nanos(clock_ns) }));
                 }

@@ -1,5 +1,5 @@
-//! The metadata that names the cluster, the sender and the receiver of a call. All calls carry it except `Bootstrap`,
-//! and `Hello` when it only asks for the identity of a node.
+//! gRPC metadata that identifies a call's cluster, sender and receiver. Only `Bootstrap` calls and `Hello` identity
+//! probes omit it.
 //!
 //! ```text
 //! roster-cluster-id   16 hex digits
@@ -18,7 +18,7 @@ const CLUSTER_ID: &str = "roster-cluster-id";
 const FROM: &str = "roster-from";
 const TO: &str = "roster-to";
 
-/// Adds the metadata of a call.
+/// Adds the cluster, sender and receiver ids to a call's metadata.
 pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: NodeId, to: NodeId) {
     let cluster_id: MetadataValue<Ascii> = cluster_id.to_string().parse().expect("hex digits are ASCII");
     metadata.insert(CLUSTER_ID, cluster_id);
@@ -26,7 +26,7 @@ pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: No
     metadata.insert(TO, MetadataValue::from(to.0));
 }
 
-/// Checks that a call is for this node of this cluster, and returns its sender. Must be called before the message is
+/// Checks that a call is addressed to this cluster and node, and returns its sender. Must run before the message is
 /// read.
 ///
 /// # Errors

@@ -3,9 +3,8 @@
 //! A node keeps one connection per peer and [`ConnectionClass`], opened on first use. Metadata on every call names the
 //! cluster, the sender and the receiver. A call for another cluster or node is rejected before its message is read.
 //!
-//! A forwarded request has one of three results, and its caller learns which: it got a response; it was certainly not
-//! sent; or it was sent, and its outcome is unknown. This module never retries. If a request was not sent, the caller
-//! can send it elsewhere.
+//! A forwarded request either gets a response, is definitely not sent, or is sent with an unknown outcome. This module
+//! reports which case occurred and never retries. The caller can safely retry an unsent request elsewhere.
 //!
 //! An unresponsive connection is closed within 2.5 s. Every queue is bounded. This module doesn't interpret messages
 //! and doesn't know the leader.

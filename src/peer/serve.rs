@@ -1,4 +1,4 @@
-//! The gRPC server on the peer port. It hands calls to the traits that other modules implement.
+//! The gRPC server on the peer port. It dispatches calls to handlers that other modules implement.
 
 use std::{
     io,
@@ -38,7 +38,7 @@ use crate::{
 
 /// The maximum number of streams on a connection. Each node has one connection per `ConnectionClass`.
 const STREAMS_PER_CONNECTION_MAX: u32 = 64;
-/// The maximum number of streams that another node has opened and reset before they were accepted.
+/// Limits the streams that a peer resets before they are accepted (HTTP/2 rapid reset).
 const PENDING_RESETS_MAX: usize = 64;
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
@@ -46,7 +46,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(4);
 /// A stream of messages between two nodes.
 pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Handles the calls that a node also accepts before it belongs to a cluster.
+/// Handles the RPCs that are available even before the node has joined a cluster.
 pub trait BootstrapHandler: Send + Sync + 'static {
     /// Returns the identity and state of this node.
     fn hello(&self, request: HelloRequest) -> HelloResponse;
@@ -100,7 +100,7 @@ pub struct PeerHandlers {
     pub node_id: NodeId,
     /// Handles the Raft RPCs.
     pub consensus: Arc<dyn Consensus>,
-    /// Handles the requests on behalf of clients.
+    /// Handles forwarded client requests.
     pub forwards: Arc<dyn ForwardHandler>,
 }
 
@@ -122,12 +122,12 @@ impl PeerService {
         }
     }
 
-    /// Enables all other calls. Only the first call of this method has an effect.
+    /// Installs the handlers, which enables the remaining RPCs. Calling this again is a no-op.
     pub fn set_handlers(&self, handlers: PeerHandlers) {
         self.handlers.get_or_init(|| handlers);
     }
 
-    /// Returns the handlers and the calling node. Rejects calls that aren't for this node of this cluster.
+    /// Returns the handlers and the calling node. Rejects calls that are addressed to another cluster or node.
     fn check_call(&self, metadata: &MetadataMap) -> Result<(&PeerHandlers, NodeId), Status> {
         let handlers = self
             .handlers
@@ -138,8 +138,8 @@ impl PeerService {
     }
 }
 
-/// Serves the peer port until `shutdown` completes. After that, it accepts no more connections. It doesn't wait for the
-/// open ones, which close when Raft's runtime shuts down. Must be called on that runtime.
+/// Serves the peer port until `shutdown` completes, then stops accepting connections. Must run on Raft's runtime: open
+/// connections aren't drained, and close when that runtime shuts down.
 ///
 /// # Errors
 /// The listener failed.
@@ -185,7 +185,7 @@ impl Peer for PeerService {
     type ForwardStream = MessageStream<ForwardResponse>;
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
-        // A member that has just started sends metadata. Other callers only ask for the identity of this node.
+        // A `Hello` with metadata announces that a member has started. Without metadata, it is an identity probe.
         if let Ok((handlers, from)) = self.check_call(request.metadata()) {
             handlers.consensus.greeted(from).await;
         }

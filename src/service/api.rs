@@ -109,7 +109,7 @@ impl Api {
             Readiness::NotReady => (Serving, NotServing),
             Readiness::Stopping => (NotServing, NotServing),
         };
-        // The empty name stands for the whole process. The Cluster service also works without a quorum.
+        // The empty service name reports overall server health. The Cluster service is available without a quorum.
         for (service, status) in [("", live), (CLUSTER, live), (REGISTRY, ready), (LEASES, ready)] {
             self.0.health.set_service_status(service, status).await;
         }
@@ -147,7 +147,7 @@ where
 
 fn not_ready() -> Response<Body> {
     let problem = "this node is starting: replaying its log or waiting for peers";
-    // The caller of a write must know that it was not applied.
+    // The call may be a write, so report that it was not applied.
     status::with_outcome(ApiError::new(Reason::NotReady, problem), WriteOutcome::NotApplied).into_http()
 }
 

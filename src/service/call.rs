@@ -28,8 +28,8 @@ use crate::{
 pub(super) const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream is closed if its client reads nothing for this long, which frees the buffered messages.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The maximum margin between the node's deadline and the caller's. The margin is a tenth of the caller's timeout. It
-/// leaves time for the response, so that the caller learns why a call failed.
+/// The node times out 10% earlier than the caller, up to this margin. That leaves time to send an error response, so
+/// that the caller learns why the call failed.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;

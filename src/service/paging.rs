@@ -2,8 +2,8 @@
 //!
 //! The first page is as fresh as the caller requires. If there are more pages, the node pins the state and returns a
 //! page token that refers to the pin. Later pages come from the pinned state, regardless of later writes. A node that
-//! receives a page token of another node forwards the request to that node, which never forwards it again. If the state
-//! is no longer pinned, the call fails with `PAGE_EXPIRED`, and the client has to restart the list.
+//! receives another node's page token forwards the request to the issuer (one hop at most). If the state is no longer
+//! pinned, the call fails with `PAGE_EXPIRED`, and the client has to restart the list.
 
 use std::sync::Arc;
 
@@ -38,8 +38,7 @@ const ENVELOPE_MAX_BYTES: usize = 8 << 10;
 pub(super) const PAGE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - ENVELOPE_MAX_BYTES;
 /// The maximum size of the tag and the length that precede an encoded element.
 const FIELD_OVERHEAD_BYTES: usize = 6;
-/// The largest registry, in instances, that is scanned on a runtime thread. A filtered scan of a larger one could block
-/// the thread for too long.
+/// Above this many instances, filtered scans are offloaded so that they don't block an async worker thread.
 const INLINE_SCAN_MAX: usize = 20_000;
 
 /// A request extension that marks requests from other nodes, which must not be forwarded again.
@@ -136,8 +135,8 @@ impl<C: Cursor> Page<'_, C> {
         (messages, self.next_token(keys.pop().filter(|_| page.more)))
     }
 
-    /// Pins the state and returns the token of the page after `last`. Without `last`, the list is complete: unpins the
-    /// state and returns an empty token.
+    /// Pins the state and returns a token for the page after `last`. If `last` is `None`, the list is complete, so this
+    /// unpins the state and returns an empty token.
     pub(super) fn next_token(&self, last: Option<C>) -> String {
         let pin_id = self.request.token.as_ref().map(|token| token.pin_id);
         let Some(after) = last else {

@@ -226,7 +226,7 @@ fn random_id() -> InstanceId {
     InstanceId::parse(&text).expect("hex digits are a valid id")
 }
 
-/// Returns the error for an outcome that doesn't belong to the command. Only a bug in Roster can cause it.
+/// Returns the error for an outcome that doesn't match the command type, which indicates a bug.
 pub(super) fn unexpected_outcome() -> Status {
     tracing::error!("outcome does not match the command");
     write_error(NodeError::OutcomeUnknown)

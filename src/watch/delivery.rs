@@ -34,20 +34,20 @@ pub enum Start {
     reason = "deliveries are short-lived, so a box would cost more than the copy"
 )]
 pub enum Delivery {
-    /// A snapshot. Everything that the selector matches in this state replaces the watcher's view.
+    /// A snapshot. The matching instances in `state` replace the watcher's view.
     Snapshot {
         /// The state, whose revision becomes the watch's position. The caller must send all matching instances before
         /// calling [`Watch::next`](super::Watch::next) again.
         state: State,
-        /// The reason why a watcher that already had a view gets a new one. `None` for the first snapshot.
+        /// The reason for resetting the watcher's view, or `None` for the initial snapshot.
         reset: Option<ResetReason>,
     },
-    /// One step: the changes of one revision or of several consecutive ones, or the latest change of each instance over
-    /// many revisions. Never empty.
+    /// A watch step: all changes from one or more consecutive revisions or, after a catch-up, the latest change to each
+    /// instance. Never empty.
     Changes {
         /// The changes in revision order, then by key. No key occurs twice.
         changes: Changes,
-        /// The position of the watch after this step.
+        /// The revision that the watcher has reached after applying these changes.
         revision: Revision,
     },
 }

@@ -1,4 +1,4 @@
-//! Determines the effect of changes on the view of a selector.
+//! Determines how changes affect a watcher's view, given its selector.
 
 use std::{collections::HashMap, sync::Arc};
 

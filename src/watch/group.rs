@@ -1,6 +1,6 @@
 //! Watcher groups: the cursors of all watches with the same selector.
 //!
-//! A change is matched once per group, and watchers at the same cursor share one step.
+//! Each change is matched against the selector once per group. Watchers at the same cursor share the same [`Step`].
 
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -21,7 +21,7 @@ use crate::{
     registry::Change,
 };
 
-/// The capacity to which an empty list of unread changes shrinks after a burst.
+/// Once drained, the unread queue shrinks to this capacity to release memory after a burst.
 const IDLE_CAPACITY: usize = 64;
 
 /// The id of a watcher within its group.
@@ -34,7 +34,7 @@ pub(super) struct WatcherGroup {
     pub(super) notify: Arc<Notify>,
     watchers: Slab<WatcherState>,
     cursors: BTreeMap<Offset, Cursor>,
-    /// The index of all matching changes from the oldest cursor on. These changes are pinned in the history.
+    /// References to all matching changes, starting at the oldest cursor. Each pins its change in the history.
     unread: VecDeque<ChangeRef>,
     pub(super) unread_bytes: usize,
 }
@@ -181,8 +181,9 @@ impl WatcherGroup {
         }
     }
 
-    /// Returns the index in `unread` after the step that begins at `start`. A step takes whole revisions until it is
-    /// full or an instance would change twice. The diff to an installed snapshot is always a separate step.
+    /// Returns the exclusive end index in `unread` of the watch step that begins at `start`. Adds whole revisions until
+    /// the step is full or would contain the same instance twice. The diff from installing a snapshot is always a
+    /// separate step.
     fn step_end(&self, start: usize, history: &History, limits: &HubLimits) -> usize {
         let len = self.unread.len();
         let revision = |index: usize| history.get(self.unread[index].offset).revision;

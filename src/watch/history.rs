@@ -42,7 +42,7 @@ impl From<Change> for Entry {
     }
 }
 
-/// Returns the encoded size of a change that puts `instance`, or an estimate if the instance isn't encoded yet.
+/// Returns the encoded size of a PUT change for `instance`, or an estimate if the instance isn't encoded yet.
 pub(super) fn put_bytes(instance: &Instance) -> usize {
     match instance.encoded.get() {
         Some(encoded) => encoded.len(),
@@ -92,7 +92,7 @@ impl History {
         }
     }
 
-    /// Marks all changes through `revision`, the current one, as compacted.
+    /// Marks the entire history as compacted. `revision` must be the current revision.
     pub(super) fn restart(&mut self, revision: Revision) {
         (self.len, self.bytes, self.compacted_revision) = (0, 0, revision);
     }

@@ -127,7 +127,7 @@ impl Hub {
         self.finish_publish(inner, View { state, applied }, to_wake);
     }
 
-    /// Publishes an installed snapshot. The history restarts, and open watches receive the diff as one step.
+    /// Publishes an installed snapshot. Resets the history and delivers the diff to open watches as one watch step.
     pub fn replace(&self, state: State, applied: LogIndex) {
         let previous = self.view();
         let mut diff = Vec::new();
@@ -202,7 +202,7 @@ impl Hub {
         Ok(watch)
     }
 
-    /// Opens a watch after the revision `after`, given its `backlog` through the revision `scanned`.
+    /// Resumes a watch after revision `after`. `backlog` holds the matching changes up to and including `scanned`.
     fn resume(
         self: &Arc<Self>,
         selector: Selector,
@@ -308,7 +308,7 @@ impl Hub {
 }
 
 impl Inner {
-    /// Adds the offsets of the changes from `start` on to the groups that they affect. Returns the groups' notifiers.
+    /// Indexes each change at or after `start` in the groups that it affects. Returns the notifiers of those groups.
     fn index_changes(&mut self, start: Offset, diff_base: Option<&Arc<View>>, limits: &HubLimits) -> Vec<Arc<Notify>> {
         let mut to_wake = Vec::new();
         if self.groups.is_empty() {
@@ -451,11 +451,11 @@ impl Watch {
     #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         let current = self.hub.revision();
-        // The first comparison avoids the lock.
+        // Fast path: the cached position can be checked without taking the hub's lock.
         self.position >= current || self.position() >= current
     }
 
-    /// Returns true if the last delivery was a regular step that left no unread changes.
+    /// Returns true if the last delivery left no unread changes. Always false after a snapshot or a catch-up.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.is_drained

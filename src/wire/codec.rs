@@ -1,7 +1,7 @@
-//! Encodes the responses of the server, and reserves the memory for each response before writing it.
+//! A gRPC codec that preallocates buffer space for each response.
 //!
 //! tonic's own codec starts with 8 KiB for every response and grows the buffer while it writes. Large responses, such
-//! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of it.
+//! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of the 8 KiB.
 
 use std::marker::PhantomData;
 
@@ -15,7 +15,7 @@ use tonic_prost::ProstDecoder;
 
 /// The initial buffer size, large enough for most requests and responses.
 const INITIAL_BUFFER_BYTES: usize = 1024;
-/// The minimum growth of the buffer in bytes. If a response doesn't fit, more responses probably follow on the stream.
+/// The minimum number of bytes to reserve when the buffer grows, which leaves space for a stream's next responses.
 const GROWTH_BYTES: usize = 4 * 1024;
 /// The flush threshold for a stream's buffered responses. tonic's own codec uses the same value.
 const YIELD_BYTES: usize = 32 * 1024;

@@ -147,7 +147,7 @@ impl From<FieldErrors> for ApiError {
 #[derive(Debug, Default)]
 pub struct Validator {
     errors: FieldErrors,
-    /// True if a node has accepted the message before; see [`Self::run_stored`].
+    /// True if the message has already passed validation on some node; see [`Self::run_stored`].
     stored: bool,
 }
 
@@ -279,8 +279,8 @@ pub(super) fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
     Some(format!("contains the control character {control:?}"))
 }
 
-/// Returns the reason why an address is invalid, if it is. Host names follow RFC 1123, but may also contain `_`, as
-/// container names do.
+/// Describes the problem with an address, or returns `None` if it is valid. Host names follow RFC 1123, except that `_`
+/// is allowed because container names use it.
 fn address_problem(text: &str) -> Option<&'static str> {
     const INVALID_ADDRESS: &str = "must be an IPv4 address, an IPv6 address or a host name, without port or brackets";
     if text.is_empty() {

@@ -21,7 +21,7 @@ use crate::model::{
     },
 };
 
-/// The maximum size that an encoded change adds to its `InstanceSpec`: lease, revisions and timestamps.
+/// An upper bound on the size of an encoded change beyond its `InstanceSpec`: lease, revisions and timestamps.
 const OVERHEAD_MAX_BYTES: usize = 96;
 /// The offset of the record's length in an encoded change. The change's kind and the record's tag precede it.
 const RECORD_LENGTH_OFFSET: usize = 3;
@@ -54,7 +54,7 @@ pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
     v1::Instance::decode(encoded_uncached(instance)).expect("an encoded record can be decoded")
 }
 
-/// Returns an encoded `roster.v1.Change` that puts a record. The record caches the bytes for all later watchers and
+/// Returns an encoded `roster.v1.Change` of kind PUT. The bytes are cached in the record for later watchers and
 /// readers.
 #[must_use]
 pub fn encoded_put(instance: &Instance) -> Bytes {
@@ -98,7 +98,7 @@ fn cached_put(instance: &Instance) -> &Bytes {
         .get_or_init(|| encoded_put_at(instance, instance.mod_revision))
 }
 
-/// Encodes a change that puts a record at `revision`, bypassing the cache.
+/// Encodes a PUT change at `revision`, bypassing the cache.
 #[must_use]
 pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
     let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);

@@ -72,7 +72,7 @@ mod generated {
 /// - the default of a field in a write, such as the TTL, because the log contains requests as they were sent.
 ///
 /// Write and apply the new format only once [`State::format`](crate::registry::State::format) has reached it. Until
-/// then, reject calls that need it with [`Reason::FormatNotActive`]. ADR 16 has the reasons.
+/// then, reject calls that need it with [`Reason::FormatNotActive`]. See ADR 16.
 pub const FORMAT: u32 = 1;
 
 /// The descriptor set of the public API, for reflection and JSON.

@@ -103,7 +103,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
             let settings = Validator::run_stored(|validator| {
                 Some(validator.settings_change(&Path::Root.field("settings"), settings))
             })?;
-            // All settings are set, so the defaults have no effect.
+            // The reply includes every setting, so all of the defaults are overwritten.
             Ok(Outcome::SettingsChanged(settings.applied_to(&Settings::default())))
         }
         Proto::Rejection(rejection) => Err(rejection_from_proto(rejection)?),

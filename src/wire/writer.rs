@@ -4,7 +4,7 @@
 use bytes::BufMut as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-/// Appends fields to a buffer. Callers must write the fields in the order of their numbers.
+/// Appends fields to a buffer. Callers must write the fields in field number order.
 #[derive(Debug)]
 pub(super) struct Writer<'a>(pub(super) &'a mut Vec<u8>);
 
@@ -44,7 +44,7 @@ impl Writer<'_> {
 
     /// Writes a length-prefixed message.
     pub(super) fn length_prefixed(&mut self, write: impl FnOnce(&mut Self)) {
-        // Most lengths take one byte. If more are needed, they are inserted afterwards.
+        // Reserve one byte for the length, which is usually enough. A longer prefix is spliced in afterwards.
         let start = self.0.len();
         self.0.push(0);
         write(self);

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-/// The growth of the batching window per open watch on the node.
+/// Each open watch on the node lengthens the batching window by this much.
 const WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
 const WINDOW_MAX: Duration = Duration::from_millis(20);
 /// Shorter windows are skipped, because they aren't worth the cost of a timer.

@@ -91,7 +91,7 @@ impl RunningWatch {
             Some(delivery) => self.deliver(tx, delivery).await?,
             None => self.send_progress(tx).await?,
         }
-        // Deliveries only postpone the deadlines, so the timer isn't reset until it fires.
+        // A delivery can only push the deadline back, so let the timer fire early instead of resetting it every time.
         let mut timer = pin!(tokio::time::sleep_until(self.next_deadline()?));
         loop {
             tokio::select! {
@@ -186,7 +186,7 @@ impl RunningWatch {
     }
 }
 
-/// Returns a response without a watch id and a header. The position is omitted if `more` responses follow.
+/// Builds a response, leaving the watch id and header unset. Omits the resume position if `more` responses follow.
 fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool) -> SharedWatchResponse {
     let rest = WatchResponse {
         kind: kind.into(),
@@ -207,8 +207,8 @@ fn new_response(kind: Kind, changes: Vec<Bytes>, position: Position, more: bool)
 
 /// Encodes as many of `changes[*next..]` as fit into one response, and advances `next`.
 ///
-/// Changes that several watchers share are encoded only once if they fit into a single response. Other responses refer
-/// to the cached bytes of their records, so that slow clients don't retain copies.
+/// If several watchers share the changes and they fit in one response, that response is encoded once and cached.
+/// Otherwise, the response references each record's cached bytes, so that slow clients don't hold copies.
 fn encode_changes(changes: &Changes, next: &mut usize, position: Position) -> SharedWatchResponse {
     let shared = match changes.encoded().get() {
         Some(shared) => shared,

@@ -1,4 +1,4 @@
-//! Tests of invalid requests, with the paths that the errors must contain.
+//! Tests request validation, including the field paths reported in errors.
 
 use std::time::Duration;
 
@@ -214,7 +214,7 @@ fn record_size_is_limited_to_64_kib() {
     use prost::Message as _;
     let request_with_size = |size: usize| {
         let mut instance = instance();
-        // The record contains the default values.
+        // Set the defaults explicitly, because they count towards the record's size.
         instance.key.as_mut().unwrap().namespace = "default".into();
         instance.weight = Some(100);
         instance.set_status(v1::instance::Status::Up);

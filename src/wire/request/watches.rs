@@ -47,7 +47,7 @@ pub struct Watch {
     pub max_age: Option<Duration>,
 }
 
-/// Parses a Watch request. `path` is its path in the request: [`Path::Root`], or `create.watch` in a WatchMany.
+/// Parses a Watch request. `path` prefixes field paths in errors: [`Path::Root`], or `create.watch` for WatchMany.
 pub fn watch(request: v1::WatchRequest, path: &Path<'_>) -> Result<Watch, FieldErrors> {
     Validator::run(|validator| validator.watch(path, request))
 }

@@ -38,8 +38,8 @@ pub struct Write {
 }
 
 impl Write {
-    /// Validates a client's request. An instance without an id gets one that is derived from the `request_id`, so that
-    /// all attempts register the same instance. Without a `request_id`, `random_id` generates the id.
+    /// Validates a client's request. Missing instance ids are derived from the `request_id`, so that retries register
+    /// the same instance. Without a `request_id`, `random_id` generates the id.
     pub fn new(mut message: WriteRequest, mut random_id: impl FnMut() -> InstanceId) -> Result<Self, FieldErrors> {
         Validator::run(|validator| {
             let id = message.take_request_id();
@@ -94,7 +94,7 @@ fn encode(message: &WriteRequest, id: Option<RequestId>) -> (Bytes, u32) {
     let Some(RequestId(id)) = id else {
         return (encoded.into(), 0);
     };
-    // Protobuf merges concatenated messages.
+    // Protobuf merges concatenated messages, so the deduplication fields can be appended without re-encoding.
     let dedup_fields = internal::Command {
         request: None,
         request_id: Bytes::copy_from_slice(&id),
