@@ -1,4 +1,4 @@
-//! Tests when a cluster switches to a newer format, and how a node that doesn't support the format stops.
+//! Tests format upgrades: a cluster only upgrades when it is safe, and older nodes stop with a clear error.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -52,7 +52,7 @@ async fn newer_cluster() -> Cluster {
     Cluster::with_settings(3, settings).await
 }
 
-/// Starts a node that supports only the current format, and returns the error with which it stops.
+/// Starts a node that supports only the current format, and returns its fatal error.
 async fn older_node_error(cluster: &mut Cluster, at: usize) -> String {
     cluster.settings.format = FORMAT;
     match cluster.try_start(at).await {
@@ -140,8 +140,7 @@ async fn older_node_stops_at_newer_format_in_leaders_snapshot() {
     assert_eq!(older_node_error(&mut cluster, follower).await, format_error());
 }
 
-/// Waits until the leader has asked the others for their formats so often that it would have raised the format if it
-/// could.
+/// Waits for enough rounds of format polling that the leader would have upgraded by now if it were allowed to.
 async fn wait_for_format_checks(cluster: &Cluster) {
     let before = cluster.hello_count.load(Ordering::Relaxed);
     eventually("the nodes are asked for their formats", async || {

@@ -1,5 +1,5 @@
-//! Tests requests that one node forwards to another: which are answered, which were certainly not sent, and which have
-//! an unknown outcome.
+//! Tests request forwarding between nodes. Failures must distinguish requests that were never sent from those whose
+//! outcome is unknown.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -40,8 +40,8 @@ use crate::harness::loopback;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TERM: Term = Term(3);
 
-/// Answers read index requests with their term, as soon as it may. Records the order of the requests, and the nodes
-/// that sent greetings.
+/// A fake leader that echoes each request's term (or lease id, for renewals) once a permit is available. Records the
+/// request order and the senders of greetings.
 #[derive(Clone)]
 struct Leader {
     permits: Arc<Semaphore>,
@@ -141,7 +141,7 @@ fn cluster() -> ClusterId {
     ClusterId::new(7).unwrap()
 }
 
-/// The peer port of node 2. Everything behind it stops when the port is dropped.
+/// The peer server of node 2. Dropping it closes the listener and all connections.
 struct Port {
     address: String,
     runtime: Option<Runtime>,
@@ -236,8 +236,8 @@ async fn requests_arrive_in_call_order() {
         .collect();
     // The order of polling must not matter.
     let responses = join_all(pending.into_iter().rev()).await;
-    for (number, answer) in (0..500).rev().zip(responses) {
-        assert_eq!(answer.unwrap().response, Response::ReadIndex(number));
+    for (number, reply) in (0..500).rev().zip(responses) {
+        assert_eq!(reply.unwrap().response, Response::ReadIndex(number));
     }
     assert!(leader.requests.lock().unwrap().is_sorted());
 }
@@ -261,16 +261,16 @@ async fn broken_connection_makes_request_unknown() {
     let leader = Leader::new(10);
     let _port = Port::open(&address, &leader, true);
     let start = Instant::now();
-    let answer = loop {
+    let reply = loop {
         match peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await {
-            Ok(answer) => break answer,
+            Ok(reply) => break reply,
             Err(error) => assert!(
                 matches!(error, PeerError::NotSent(_) | PeerError::Remote(_)) && start.elapsed() < TIMEOUT,
                 "{error:?}"
             ),
         }
     };
-    assert_eq!(answer.response, Response::ReadIndex(TERM.0));
+    assert_eq!(reply.response, Response::ReadIndex(TERM.0));
 }
 
 #[tokio::test]
@@ -305,15 +305,15 @@ async fn only_members_of_the_cluster_accept_requests() {
         .unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
 
-    let early = Port::open("127.0.0.1:0", &leader, false);
-    let peers = peers(&early.address, cluster());
+    let unjoined = Port::open("127.0.0.1:0", &leader, false);
+    let peers = peers(&unjoined.address, cluster());
     let error = peers.forward(NodeId(2), TERM, read_index(), TIMEOUT).await.unwrap_err();
     assert!(matches!(error, PeerError::NotSent(_)), "{error:?}");
     assert!(leader.requests.lock().unwrap().is_empty());
-    // The node answers Hello and Bootstrap requests nevertheless.
-    assert_eq!(peers.hello(&early.address).await.unwrap().name, "not n1");
+    // A node that hasn't joined a cluster still serves Hello and Bootstrap.
+    assert_eq!(peers.hello(&unjoined.address).await.unwrap().name, "not n1");
     peers
-        .bootstrap(&early.address, BootstrapRequest::default())
+        .bootstrap(&unjoined.address, BootstrapRequest::default())
         .await
         .unwrap();
 }
@@ -325,7 +325,7 @@ async fn only_members_of_the_cluster_can_greet() {
     let member = peers(&port.address, cluster());
     member.hello(&port.address).await.unwrap();
     let stranger = peers(&port.address, ClusterId::new(8).unwrap());
-    // The node answers every Hello request, but it ignores greetings from other clusters.
+    // A greeting from another cluster gets a response but is otherwise ignored.
     stranger.greet(NodeId(2)).await.unwrap();
     assert_eq!(*leader.greetings.lock().unwrap(), []);
     member.greet(NodeId(2)).await.unwrap();
@@ -333,8 +333,8 @@ async fn only_members_of_the_cluster_can_greet() {
     assert!(matches!(member.greet(NodeId(3)).await, Err(PeerError::NotSent(_))));
 
     // A node without a cluster ignores greetings.
-    let early = Port::open("127.0.0.1:0", &leader, false);
-    peers(&early.address, cluster()).greet(NodeId(2)).await.unwrap();
+    let unjoined = Port::open("127.0.0.1:0", &leader, false);
+    peers(&unjoined.address, cluster()).greet(NodeId(2)).await.unwrap();
     assert_eq!(leader.greetings.lock().unwrap().len(), 1);
 }
 
@@ -364,6 +364,6 @@ async fn pages_are_forwarded() {
         method: "List".into(),
         request: b"page".as_slice().into(),
     };
-    let answer = peers.forward_page(NodeId(2), request, TIMEOUT).await.unwrap();
-    assert_eq!(&answer.response[..], b"page");
+    let reply = peers.forward_page(NodeId(2), request, TIMEOUT).await.unwrap();
+    assert_eq!(&reply.response[..], b"page");
 }

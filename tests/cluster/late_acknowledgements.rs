@@ -1,4 +1,4 @@
-//! Tests that acknowledgements which were sent before a read arrived don't confirm the leader for that read (ADR 15).
+//! Tests that a read can't confirm leadership with acknowledgements sent before the read arrived (ADR 15).
 
 use std::{
     future::pending,
@@ -31,7 +31,7 @@ use crate::{
 
 /// The log index of the first write, which follows the configuration and the leader's blank entry.
 const WRITE_INDEX: u64 = 2;
-/// The time in which the leader handles the read or one acknowledgement. If it takes longer, the test still passes.
+/// Gives the leader time to process the read and each acknowledgement. A slower leader can't cause a false failure.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(60);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,8 +64,9 @@ async fn assert_old_acknowledgements_confirm_no_read(size: u64) {
         voters.iter().all(FakeVoter::is_partitioned).then_some(())
     })
     .await;
-    // The voters may have elected another leader by now. Their first acknowledgements commit the write, so the leader
-    // queues commit notices that are newer than the read. The remaining ones must not count as responses to these.
+    // The partitioned voters could have elected a new leader by now. The first delayed acks commit the write, so the
+    // leader queues commit notifications after the read has arrived. It must not mistake the remaining delayed acks for
+    // responses to those notifications.
     let release = async {
         for voter in &voters {
             tokio::time::sleep(RELEASE_INTERVAL).await;
@@ -81,7 +82,7 @@ async fn assert_old_acknowledgements_confirm_no_read(size: u64) {
     write.await.unwrap().unwrap();
 }
 
-/// A voter that accepts all requests up to the first write, and receives none after it.
+/// A voter that is partitioned from the leader right after it receives the first write.
 #[derive(Clone, Default)]
 struct FakeVoter {
     is_partitioned: Arc<AtomicBool>,
@@ -112,8 +113,8 @@ impl FakeVoter {
         if self.is_partitioned() {
             return pending().await;
         }
-        let last_record = request.records.pop().map(|bytes| LogRecord::decode(bytes).unwrap());
-        let last = last_record.map_or(request.prev_log_id, |LogRecord { term, index, .. }| {
+        let last_entry = request.records.pop().map(|bytes| LogRecord::decode(bytes).unwrap());
+        let last = last_entry.map_or(request.prev_log_id, |LogRecord { term, index, .. }| {
             Some(LogId { term, index })
         });
         if last.is_some_and(|last| last.index == WRITE_INDEX) {

@@ -1,5 +1,5 @@
-//! Regression tests for failures of other systems: snapshots that are damaged or cut off during the transfer, and reads
-//! that return uncommitted entries.
+//! Regression tests for bugs seen in other systems: snapshots corrupted or truncated in transit, and reads that return
+//! uncommitted entries.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -36,15 +36,15 @@ async fn purge_beyond(cluster: &Cluster, index: LogIndex) -> LogIndex {
 }
 
 /// Returns the bytes of the only snapshot in a data directory.
-fn snapshot_in(folder: &Path) -> Vec<u8> {
-    let files = std::fs::read_dir(folder.join("snapshots")).unwrap();
+fn snapshot_in(directory: &Path) -> Vec<u8> {
+    let files = std::fs::read_dir(directory.join("snapshots")).unwrap();
     let complete = files
         .map(|file| file.unwrap().path())
         .find(|path| path.extension().is_some_and(|it| it == "snapshot"));
     std::fs::read(complete.expect("snapshot exists")).unwrap()
 }
 
-/// Sends bytes as a snapshot of the leader, with the size that it claims to have. Returns whether the node accepted it.
+/// Sends `bytes` as a snapshot from the leader, advertising `claimed` as its size. Returns true if the node accepts it.
 async fn send(cluster: &Cluster, to: usize, from: NodeId, term: Term, bytes: &[u8], claimed: usize) -> bool {
     let length = u32::from_le_bytes(bytes[..4].try_into().unwrap()) as usize;
     let meta = internal::SnapshotMeta::decode(&bytes[4..4 + length]).ok();
@@ -88,12 +88,12 @@ async fn damaged_snapshot_is_rejected() {
     let intact = snapshot_in(&cluster.folder(leader));
     let before = cluster.node(follower).content();
 
-    let mut random = seeded_rng();
+    let mut rng = seeded_rng();
     for _ in 0..40 {
         let mut damaged = intact.clone();
-        // The length of the metadata must stay correct, because the head of the transfer contains the metadata.
-        let at = random.random_range(4..damaged.len());
-        damaged[at] ^= 1 << random.random_range(0..8);
+        // Leave the 4-byte length prefix intact: `send` needs it to extract the metadata.
+        let at = rng.random_range(4..damaged.len());
+        damaged[at] ^= 1 << rng.random_range(0..8);
         assert!(
             !send(&cluster, follower, sender, term, &damaged, intact.len()).await,
             "accepted a flipped bit in byte {at} of {}",
@@ -101,7 +101,7 @@ async fn damaged_snapshot_is_rejected() {
         );
     }
     for _ in 0..10 {
-        let cut = random.random_range(2_000..intact.len());
+        let cut = rng.random_range(2_000..intact.len());
         assert!(
             !send(&cluster, follower, sender, term, &intact[..cut], intact.len()).await,
             "accepted {cut} of {} bytes",
@@ -121,7 +121,7 @@ async fn damaged_snapshot_is_rejected() {
 async fn killed_follower_never_mixes_two_states() {
     const ROUNDS: u64 = 15;
     const WRITES: u64 = 120;
-    let mut random = seeded_rng();
+    let mut rng = seeded_rng();
     let mut cluster = Cluster::with_settings(3, Settings::short_log(10)).await;
     let mut last = cluster.register(0..WRITES).await;
     cluster.assert_equal_states_at(last).await;
@@ -133,8 +133,8 @@ async fn killed_follower_never_mixes_two_states() {
         last = cluster.register(round * WRITES..(round + 1) * WRITES).await;
         last = purge_beyond(&cluster, LogIndex(last.0 - 50)).await;
         cluster.start(follower).await;
-        // The snapshot may be anywhere between the first connection and the end of the installation.
-        tokio::time::sleep(Duration::from_micros(random.random_range(0..500_000))).await;
+        // Sleep for a random time, so that the next kill can land at any stage of the snapshot transfer or install.
+        tokio::time::sleep(Duration::from_micros(rng.random_range(0..500_000))).await;
         let view = cluster.node(follower).hub.view();
         // Each registration adds one revision and one instance. If two states were mixed, the numbers would differ.
         assert_eq!(
@@ -196,7 +196,7 @@ async fn uncommitted_entries_are_never_visible() {
     for proposal in proposals {
         committed += u64::from(proposal.await.is_ok());
     }
-    let held = hub.view().state.instance_count() as u64;
-    println!("appended through {appended}, {committed} of 20 entries committed, {held} instances");
-    assert!(held >= 11 + committed, "an acknowledged entry is missing");
+    let instances = hub.view().state.instance_count() as u64;
+    println!("appended through {appended}, {committed} of 20 entries committed, {instances} instances");
+    assert!(instances >= 11 + committed, "an acknowledged entry is missing");
 }

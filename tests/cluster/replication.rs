@@ -28,7 +28,7 @@ use crate::{
     writes::register_entry,
 };
 
-/// The number of greetings from a node that isn't running.
+/// The number of samples taken to measure how quickly the leader reconnects after a greeting.
 const GREETINGS: usize = 21;
 
 #[tokio::test]
@@ -62,8 +62,8 @@ async fn restarted_follower_catches_up_from_log() {
     );
 }
 
-/// openraft pauses before it retries a request. If a stream connected before openraft has a request for it, it would
-/// reconnect without a pause.
+/// openraft backs off between request retries. A stream that connected eagerly, without waiting for a request, would
+/// bypass the backoff and reconnect in a busy loop.
 #[tokio::test]
 async fn unreachable_node_is_retried_with_pauses() {
     let mut cluster = Cluster::of(3).await;
@@ -73,9 +73,9 @@ async fn unreachable_node_is_retried_with_pauses() {
     cluster.register(10..20).await;
     let before = cluster.connection_attempts.load(Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let tries = cluster.connection_attempts.load(Ordering::Relaxed) - before;
+    let attempts = cluster.connection_attempts.load(Ordering::Relaxed) - before;
     // Heartbeats connect every 100 ms and the log stream every 200 ms; forwarding and elections add a few attempts.
-    assert!(tries < 100, "{tries} connection attempts within two seconds");
+    assert!(attempts < 100, "{attempts} connection attempts within two seconds");
     cluster.start(follower).await;
     let last = cluster.register(20..30).await;
     cluster.assert_equal_states_at(last).await;
@@ -100,7 +100,7 @@ async fn greeting_makes_leader_reconnect_immediately() {
         .await;
         duration.push(started_at.elapsed());
     }
-    // Without the greeting, the next heartbeat would follow after up to 100 ms, and the log stream after 50 to 200 ms.
+    // Without the greeting, reconnecting would take up to 100 ms for heartbeats and 50 to 200 ms for the log stream.
     duration.sort();
     assert!(duration[GREETINGS / 2] < Duration::from_millis(30), "{duration:?}");
 }
@@ -125,7 +125,7 @@ async fn greeting_starts_election_without_leader() {
     let (leader, term) = cluster.leader().await;
     assert_eq!(leader, 2);
 
-    // While there is a leader, a greeting starts no election.
+    // A greeting must not trigger an election while there is a leader.
     cluster.start(0).await;
     for at in [0, 1, 2] {
         cluster.node(at).raft.greeted(NodeId(1)).await;
@@ -165,7 +165,7 @@ async fn follower_behind_purged_log_receives_snapshot() {
     cluster.start(follower).await;
     cluster.assert_equal_states_at(last).await;
 
-    // A snapshot that was replaced must not stay on the disk because its file is still open.
+    // A leaked file descriptor would keep a replaced snapshot's disk space from being freed.
     cluster.provoke_snapshot(follower).await;
     eventually("a newer snapshot", async || {
         let newest = cluster.node(follower).raft.status().snapshot_index;
@@ -180,13 +180,13 @@ async fn follower_behind_purged_log_receives_snapshot() {
     .await;
 }
 
-/// Returns the files of a folder that were deleted, but are still open in this process.
-fn deleted_but_open(folder: &Path) -> Vec<PathBuf> {
+/// Returns the deleted files under `directory` that this process still has open.
+fn deleted_but_open(directory: &Path) -> Vec<PathBuf> {
     let open = std::fs::read_dir("/proc/self/fd").unwrap();
-    // A descriptor may be closed meanwhile.
+    // Skip descriptors that are closed while we iterate.
     let files = open.filter_map(|descriptor| std::fs::read_link(descriptor.ok()?.path()).ok());
     files
-        .filter(|file| file.starts_with(folder) && file.to_string_lossy().ends_with(" (deleted)"))
+        .filter(|file| file.starts_with(directory) && file.to_string_lossy().ends_with(" (deleted)"))
         .collect()
 }
 
@@ -216,7 +216,7 @@ async fn killed_leader_is_replaced_quickly() {
     let duration = killed.elapsed();
     println!("a new leader after {duration:?}");
     assert!(next > term);
-    // It takes half a second on an idle machine.
+    // Failover takes about half a second on an idle machine.
     assert!(duration < Duration::from_secs(5), "{duration:?}");
     let last = cluster.register(50..60).await;
     cluster.assert_equal_states_at(last).await;
@@ -293,7 +293,7 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
     for at in (0..3).filter(|&at| at != leader) {
         cluster.kill(at);
     }
-    eventually("the last acknowledgement of a quorum is old", async || {
+    eventually("the last quorum acknowledgement is stale", async || {
         raft.last_quorum_ack()
             .is_none_or(|ack| ack.elapsed() > Duration::from_secs(1))
             .then_some(())
@@ -325,9 +325,9 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
 #[tokio::test]
 async fn confirming_follower_completes_the_read_quorum() {
     let mut cluster = Cluster::of(3).await;
-    // After the second round, the leader remembers that the followers hold the committed records of the first.
-    for records in [0..10, 10..20] {
-        let last = cluster.register(records).await;
+    // Write two rounds, so that the leader has recorded that the followers store the first round's entries.
+    for numbers in [0..10, 10..20] {
+        let last = cluster.register(numbers).await;
         cluster.assert_equal_states_at(last).await;
     }
     let last = cluster.register(20..21).await;
@@ -346,24 +346,24 @@ async fn confirming_follower_completes_the_read_quorum() {
     assert_eq!(other.confirm_leader(Term(term.0 - 1), id), None);
     assert_eq!(other.confirm_leader(Term(term.0 + 1), id), None);
 
-    // The follower has confirmed the leader already, so it needn't run any more.
+    // The request itself carries the follower's confirmation, so the read succeeds with both followers down.
     for at in (0..3).filter(|&at| at != leader) {
         cluster.kill(at);
     }
     assert!(raft.read_index_for(other_id, term, last).await.unwrap() >= last);
-    for (term, by) in [
+    for (term, voter) in [
         (Term(term.0 + 1), other_id),
         (Term(term.0 - 1), other_id),
         (term, id),
         (term, NodeId(9)),
     ] {
-        let rejected = raft.read_index_for(by, term, last).await.unwrap_err();
+        let rejected = raft.read_index_for(voter, term, last).await.unwrap_err();
         assert!(
             matches!(rejected, ReadIndexError::NoQuorum | ReadIndexError::NotLeader),
-            "{term} by {by}: {rejected:?}"
+            "{term} by {voter}: {rejected:?}"
         );
     }
-    // The follower's log ends before a record that it had acknowledged, so it may have lost others, too.
+    // A follower whose log ends before an entry it acknowledged has lost data, so its confirmation is ignored.
     eventually("an incomplete log is rejected", async || {
         raft.read_index_for(other_id, term, LogIndex(1)).await.err()
     })
@@ -388,12 +388,12 @@ async fn voters_of_new_leader_reject_the_old_one() {
     let (_, later) = cluster.leader().await;
     assert!(later > term, "{later}");
     // The new leader needed two votes. The third node may not know the new term yet.
-    let not_any_more = cluster
+    let rejecting = cluster
         .running()
         .filter(|node| node.raft.confirm_leader(term, id).is_none());
-    assert!(not_any_more.count() >= 2);
-    for by in cluster.running().filter(|node| node.node_id != id) {
-        match raft.read_index_for(by.node_id, term, last).await {
+    assert!(rejecting.count() >= 2);
+    for voter in cluster.running().filter(|node| node.node_id != id) {
+        match raft.read_index_for(voter.node_id, term, last).await {
             Err(rejected) => assert!(matches!(rejected, ReadIndexError::NotLeader), "{rejected:?}"),
             // On a busy machine, the former leader may have been elected again.
             Ok(index) => assert!(
@@ -409,14 +409,14 @@ fn number_of(id: impl AsRef<str>) -> u64 {
     id.as_ref().trim_start_matches('i').parse().unwrap()
 }
 
-/// The number of rounds. In each, nodes are killed during writes and started again.
+/// The number of times nodes are killed mid-write and restarted.
 const STORM_ROUNDS: u64 = 12;
 /// The number of entries that are proposed in each round.
 const STORM_WRITES: u64 = 60;
 
 #[tokio::test]
 async fn acknowledged_writes_survive_random_kills() {
-    let mut random = seeded_rng();
+    let mut rng = seeded_rng();
     // The low threshold makes the nodes take snapshots in several rounds.
     let settings = Settings {
         snapshot_after_bytes: 4_096,
@@ -432,11 +432,11 @@ async fn acknowledged_writes_survive_random_kills() {
         let proposals: Vec<_> = numbers
             .map(|number| (number, raft.propose(term, register_entry(number))))
             .collect();
-        // Kills up to two nodes while the proposals are in flight.
-        let wait = Duration::from_micros(random.random_range(0..8_000));
+        // Kill up to two nodes while the proposals are in flight.
+        let wait = Duration::from_micros(rng.random_range(0..8_000));
         tokio::time::sleep(wait).await;
         drop(raft);
-        let dead = BTreeSet::from([random.random_range(0..3), random.random_range(0..3)]);
+        let dead = BTreeSet::from([rng.random_range(0..3), rng.random_range(0..3)]);
         dead.iter().for_each(|&at| cluster.kill(at));
         for (number, proposal) in proposals {
             match tokio::time::timeout(Duration::from_millis(100), proposal).await {
@@ -532,7 +532,7 @@ async fn exhausted_node_counts_towards_no_quorum() {
     cluster.node(other).wait_until_applied(last).await;
     cluster.kill(other);
     let leader = &cluster.node(leader).raft;
-    eventually("the last acknowledgement of a quorum is old", async || {
+    eventually("the last quorum acknowledgement is stale", async || {
         let ack = leader.last_quorum_ack();
         ack.is_none_or(|ack| ack.elapsed() > Duration::from_secs(1))
             .then_some(())
@@ -611,7 +611,7 @@ async fn follower_with_lost_records_is_quarantined() {
     cluster.start(follower).await;
     let late = cluster.register(20..200).await;
     cluster.assert_equal_states_at(late).await;
-    // The follower may apply a record before its acknowledgement reaches the leader.
+    // The follower may apply an entry before its acknowledgement reaches the leader.
     let id = cluster.node(follower).node_id;
     eventually("the leader receives the acknowledgement", async || {
         let (leader, _) = cluster.leader().await;
@@ -625,13 +625,13 @@ async fn follower_with_lost_records_is_quarantined() {
     std::fs::remove_dir_all(cluster.folder(follower)).unwrap();
     copy_dir(&backup, &cluster.folder(follower)).unwrap();
     cluster.start(follower).await;
-    // The other nodes continue without the follower, which receives no more records.
+    // The other nodes carry on, and the leader stops replicating to the follower.
     let last = cluster.register(200..300).await;
-    let (still, same) = cluster.leader().await;
+    let (current_leader, current_term) = cluster.leader().await;
     for at in (0..3).filter(|&at| at != follower) {
         cluster.node(at).wait_until_applied(last).await;
     }
-    if (still, same) == (leader, term) {
+    if (current_leader, current_term) == (leader, term) {
         assert!(
             cluster.node(follower).applied() <= early,
             "{:?}",

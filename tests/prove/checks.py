@@ -1,4 +1,4 @@
-"""The list of all checks, and the functions and exceptions with which a check fails or is skipped."""
+"""The registry of checks, plus assertion and polling helpers."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import Callable
 
 
 class Failed(AssertionError):
-    """A check failed. The text contains the reason."""
+    """Raised when a check fails."""
 
 
 class Skipped(Exception):
-    """A check can't run on this machine. The text contains the reason."""
+    """Raised when a check can't run on this machine."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """A check. `run` receives the `World` and returns a summary, which is printed. `logs` maps parts of expected log
-    lines above INFO to the reason why they are expected."""
+    """A registered check. `run` takes the `World` and returns a summary to print. `logs` allowlists warnings and
+    errors: it maps a substring of the log line to the reason it is expected."""
 
     name: str
     run: Callable
@@ -31,7 +31,7 @@ CHECKS: list[Check] = []
 
 
 def check(name: str, limit_s: int = 120, logs: dict | None = None):
-    """Adds a function to the list of checks, which run in this order."""
+    """Registers the decorated function as a check. Checks run in registration order."""
 
     def add(function):
         CHECKS.append(Check(name, function, limit_s, logs or {}))
@@ -41,20 +41,20 @@ def check(name: str, limit_s: int = 120, logs: dict | None = None):
 
 
 def require(condition, text: str) -> None:
-    """Fails the check with this text unless the condition is true."""
+    """Fails the check with the message `text` if `condition` is false."""
     if not condition:
         raise Failed(text)
 
 
 def equal(seen, wanted, what: str) -> None:
-    """Fails the check with both values unless they are equal."""
+    """Fails the check if the values differ, reporting both."""
     if seen != wanted:
         raise Failed(f"{what}: {seen!r} instead of {wanted!r}")
 
 
 def poll(what: str, probe: Callable, within_s: float, every_s: float = 0.05):
-    """Calls `probe` until it returns a true value, and returns that. `probe` may also raise `Failed` as long as it
-    isn't successful. After the time limit, the check fails with the last text."""
+    """Polls `probe` until it returns a truthy value, and returns that value. Also retries if `probe` raises `Failed`.
+    On timeout, fails the check with the most recent failure message."""
     deadline = time.monotonic() + within_s
     last = ""
     while True:
@@ -70,5 +70,5 @@ def poll(what: str, probe: Callable, within_s: float, every_s: float = 0.05):
 
 
 def http_get(url: str):
-    """Opens a URL directly, even if the environment names a proxy."""
+    """Opens a URL, ignoring any proxy configured in the environment."""
     return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=5)

@@ -26,7 +26,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 
 
 class World:
-    """The environment that all checks share: the binary, a folder, a seed, and clusters that several checks use."""
+    """State shared by all checks: the binary, a working directory, the seed and reusable clusters."""
 
     def __init__(self, binary: str, root: Path, seed: int):
         self.binary = binary
@@ -40,7 +40,7 @@ class World:
         self._logs = Logs()
 
     def folder(self, name: str) -> Path:
-        """Creates a folder with this name in the folder of the run."""
+        """Creates a subdirectory for this run, adding a numeric suffix if `name` is taken."""
         path = self.root / name
         number = 1
         while path.exists():
@@ -50,29 +50,28 @@ class World:
         return path
 
     def cluster(self, name: str, **options):
-        """Creates a cluster in a folder with this name, but doesn't start it."""
+        """Creates a cluster in its own directory, without starting it."""
         from .cluster import Cluster
 
-        made = Cluster(self.binary, self.folder(name), **options)
-        self._clusters.append(made)
-        return made
+        cluster = Cluster(self.binary, self.folder(name), **options)
+        self._clusters.append(cluster)
+        return cluster
 
-    def surprises(self, announced: dict) -> list:
+    def surprises(self, expected: dict) -> list:
         """Returns the unexpected log lines of all processes since the last call."""
         processes = [server for cluster in self._clusters for server in cluster] + self._processes
-        return self._logs.look([process.log for process in processes], announced)
+        return self._logs.look([process.log for process in processes], expected)
 
     def process(self, name: str):
-        """Creates a process that ends with this run, but doesn't start it."""
+        """Creates a process without starting it. It is killed when the run finishes."""
         from .cluster import Process
 
-        made = Process(self.root / "processes" / f"{name}-{len(self._processes)}.log")
-        self._processes.append(made)
-        return made
+        process = Process(self.root / "processes" / f"{name}-{len(self._processes)}.log")
+        self._processes.append(process)
+        return process
 
     def shared(self, name: str, make):
-        """Returns the object with this name, which `make` creates at the first call, or at the first one after
-        `forget`."""
+        """Returns the cached object called `name`, creating it with `make` if needed."""
         if name not in self._shared:
             self._shared[name] = make()
         return self._shared[name]
@@ -84,7 +83,7 @@ class World:
             shared.close()
 
     def healthy(self):
-        """Returns three running nodes, into which no check injects faults."""
+        """Returns the shared three-node cluster. Checks must not inject faults into it."""
         cluster = self.shared("healthy", lambda: self.cluster("healthy").start())
         cluster.heal()
         return cluster
@@ -119,8 +118,8 @@ def main() -> int:
     if arguments.list:
         print("\n".join(check.name for check in CHECKS))
         return 0
-    chosen = _select_checks(arguments.only)
-    if chosen is None:
+    selected = _select_checks(arguments.only)
+    if selected is None:
         return 2
     if arguments.self_test:
         from . import self_test
@@ -140,32 +139,32 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     signal.signal(signal.SIGALRM, _raise_time_limit_exceeded)
     print(f"# seed {seed}, binary {binary}", flush=True)
-    return _run_all(world, chosen, arguments)
+    return _run_all(world, selected, arguments)
 
 
-def _run_all(world: World, chosen, arguments) -> int:
-    begun = time.monotonic()
+def _run_all(world: World, selected, arguments) -> int:
+    started_at = time.monotonic()
     passed = failed = skipped = 0
     try:
-        for check in chosen:
-            verdict, figure = _run_check(world, check)
+        for check in selected:
+            verdict, summary = _run_check(world, check)
             surprises = world.surprises(check.logs)
             if verdict == "PASS" and surprises:
-                verdict, figure = "FAIL", _one_line(told(surprises))
+                verdict, summary = "FAIL", _one_line(told(surprises))
             passed += verdict == "PASS"
             failed += verdict == "FAIL"
             skipped += verdict == "SKIP"
-            print(f"{verdict} {check.name} {figure}", flush=True)
+            print(f"{verdict} {check.name} {summary}", flush=True)
     except KeyboardInterrupt:
         failed += 1
         print("FAIL interrupted", flush=True)
     world.close()
-    # These were logged after the last check, while the clusters stopped.
+    # Catch unexpected log lines written during shutdown.
     surprises = world.surprises({})
     if surprises:
         failed += 1
         print(f"FAIL logs-at-the-end {_one_line(told(surprises))}", flush=True)
-    print(f"# {time.monotonic() - begun:.0f} s")
+    print(f"# {time.monotonic() - started_at:.0f} s")
     if arguments.keep or failed:
         print(f"# data and logs: {world.root}")
     else:
@@ -175,11 +174,11 @@ def _run_all(world: World, chosen, arguments) -> int:
 
 
 def _run_check(world: World, check) -> tuple:
-    begun = time.monotonic()
+    started_at = time.monotonic()
     try:
         signal.alarm(check.limit_s)
         try:
-            figure = check.run(world)
+            summary = check.run(world)
         finally:
             signal.alarm(0)
             stop_leftovers()
@@ -201,33 +200,33 @@ def _run_check(world: World, check) -> tuple:
     except Exception as error:  # noqa: BLE001 - the other checks must still run
         _save_traceback(world, check.name)
         return "FAIL", _one_line(f"{type(error).__name__}: {error}")
-    return "PASS", _one_line(f"{figure or 'ok'} [{time.monotonic() - begun:.1f} s]")
+    return "PASS", _one_line(f"{summary or 'ok'} [{time.monotonic() - started_at:.1f} s]")
 
 
 def _one_line(text: str) -> str:
-    """Joins all lines into one of at most 400 characters."""
+    """Collapses `text` to a single line and truncates it to 400 characters."""
     text = " ".join(text.split())
     return text if len(text) <= 400 else text[:397] + "..."
 
 
 def _save_traceback(world: World, name: str) -> None:
     """Writes the traceback of a failure next to the logs."""
-    folder = world.root / "failures"
-    folder.mkdir(exist_ok=True)
-    (folder / f"{name}.txt").write_text(traceback.format_exc())
+    directory = world.root / "failures"
+    directory.mkdir(exist_ok=True)
+    (directory / f"{name}.txt").write_text(traceback.format_exc())
 
 
 def _select_checks(only) -> list | None:
     if not only:
         return list(CHECKS)
-    chosen = []
+    selected = []
     for pattern in only:
         matching = [check for check in CHECKS if check.name == pattern or check.name.startswith(pattern + "-")]
         if not matching:
             print(f"prove: unknown check {pattern}; --list prints all", file=sys.stderr)
             return None
-        chosen += [check for check in matching if check not in chosen]
-    return [check for check in CHECKS if check in chosen]
+        selected += [check for check in matching if check not in selected]
+    return [check for check in CHECKS if check in selected]
 
 
 def _arguments():

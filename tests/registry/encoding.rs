@@ -1,5 +1,4 @@
-//! Property tests of the encodings: every value survives encoding and decoding. `tests/fuzz` feeds invalid input to
-//! the decoders.
+//! Round-trip property tests for the encodings. Invalid input is covered by `tests/fuzz`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -154,7 +153,7 @@ fn settings() -> impl Strategy<Value = Settings> {
     settings_change().prop_map(|change| change.applied_to(&Settings::default()))
 }
 
-/// Returns a Register of a record, and the owner's fields that it must result in.
+/// Generates a Register write and the `InstanceSpec` it should decode to.
 fn register() -> impl Strategy<Value = (Write, InstanceSpec)> {
     (record(), text()).prop_map(|(record, request_id)| {
         let request = WriteRequest::Register(v1::RegisterRequest {
@@ -402,7 +401,7 @@ proptest! {
         prop_assert_eq!(log::entry_from_proto(proposal.message).unwrap(), proposal.entry);
     }
 
-    /// A node that ignored the field would apply the entry differently from nodes that know it.
+    /// Ignoring an unknown field would make a node diverge from newer nodes that understand it.
     #[test]
     fn unknown_fields_are_rejected((write, _) in register(), tag in 16..1_000_u32) {
         let mut bytes = write.encoded.to_vec();
@@ -473,17 +472,17 @@ proptest! {
     }
 
     #[test]
-    fn selectors_round_trip(wanted in any_selector()) {
-        let sent = v1::ListRequest { selector: Some(selector::selector_to_proto(&wanted)), ..Default::default() };
-        prop_assert_eq!(request::list(sent).unwrap().0, wanted);
+    fn selectors_round_trip(expected in any_selector()) {
+        let sent = v1::ListRequest { selector: Some(selector::selector_to_proto(&expected)), ..Default::default() };
+        prop_assert_eq!(request::list(sent).unwrap().0, expected);
     }
 
     #[test]
     fn members_round_trip(node_id in 1..u64::MAX, name in name(), peer in word(), client in word()) {
         let name = NodeName::parse(&name).unwrap();
-        let wanted = Member { node_id: NodeId(node_id), name, peer_address: peer, client_address: client, voter: true };
-        let info = member::member_to_node_info(&wanted);
-        prop_assert_eq!(member::initial_members_from_proto(vec![info]).unwrap(), [wanted]);
+        let input = Member { node_id: NodeId(node_id), name, peer_address: peer, client_address: client, voter: true };
+        let info = member::member_to_node_info(&input);
+        prop_assert_eq!(member::initial_members_from_proto(vec![info]).unwrap(), [input]);
     }
 
     #[test]
@@ -500,7 +499,7 @@ proptest! {
         prop_assert_eq!(ApiError::from_proto(&detail.clone().into_proto()), Some(detail));
     }
 
-    /// The pre-encoded responses have the same bytes as the messages that contain decoded records.
+    /// Pre-encoded responses must be byte-for-byte identical to the regular protobuf encoding.
     #[test]
     fn raw_responses_equal_their_messages(records in collection::vec(record(), 0..4), token in text(), header: bool, code: i32) {
         let header = header.then(|| v1::Header { node: "n1".into(), term: 3, ..Default::default() });

@@ -1,5 +1,6 @@
-//! Tests the promises about leases on random histories. No lease ends earlier than one TTL after its last acknowledged
-//! renewal was sent, despite leader changes, lost quorums and pauses. Without renewals, every lease ends in time.
+//! Checks the lease guarantees against random histories of leader changes, quorum loss and pauses. Safety: a lease
+//! lasts at least one TTL after its last acknowledged renewal was sent. Liveness: a lease that isn't renewed expires
+//! within a bounded time.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,16 +19,16 @@ use crate::support::{cluster::Cluster, key, spec, ttl_ms};
 const TTL_MS: u64 = 1_000;
 const LEASES: u64 = 4;
 
-/// An event of a history. Times are in milliseconds.
+/// An event in a generated history. Durations are in milliseconds.
 #[derive(Clone, Debug)]
 enum Event {
-    /// Time passes. At the end, a quorum acknowledges or doesn't.
+    /// Time passes. If `acknowledged` is set, the leader then hears from a quorum.
     Pass { ms: u64, acknowledged: bool },
     /// A client sends a renewal, which waits in the leader's queue.
     Send { lease: u64 },
     /// The leader's timer steps the lease clock.
     Step,
-    /// The leader closes an entry with all renewals from its queue, or a tick entry.
+    /// The leader proposes an entry with all queued renewals, or an empty one if `tick` is set.
     Close { tick: bool },
     /// The first `count` entries in flight are committed and applied.
     Commit { count: usize },
@@ -51,7 +52,7 @@ fn any_event() -> impl Strategy<Value = Event> {
 trait Clock {
     fn begin(base: LeaseTime, now: Duration) -> Self;
     fn step(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime;
-    /// Returns the stamp of an entry that is closed now.
+    /// Returns the lease timestamp for an entry proposed at `now`.
     fn stamp(&mut self, now: Duration, last_quorum_ack: Duration) -> LeaseTime {
         self.step(now, last_quorum_ack)
     }
@@ -67,7 +68,7 @@ impl Clock for LeaseClock {
     }
 }
 
-/// Injected bug: time that a step didn't credit is credited later.
+/// Injected bug: after a stall, the clock catches up on the lost time instead of discarding it.
 struct MakesUpForLostTime {
     reading: LeaseTime,
     last: Duration,
@@ -87,7 +88,7 @@ impl Clock for MakesUpForLostTime {
     }
 }
 
-/// Injected bug: only the timer steps the clock, so a stamp may be older than the renewals that it covers.
+/// Injected bug: only the timer advances the clock, so an entry's lease timestamp may predate its renewals.
 struct TimerOnly(LeaseClock);
 
 impl Clock for TimerOnly {
@@ -111,7 +112,7 @@ struct Model<C> {
     registry: Registry,
     queue: BTreeMap<LeaseId, Duration>,
     in_flight: VecDeque<(Entry, BTreeMap<LeaseId, Duration>)>,
-    /// The time at which the last acknowledged renewal of each lease was sent.
+    /// The send time of each lease's last acknowledged renewal.
     acknowledged: BTreeMap<LeaseId, Duration>,
 }
 
@@ -140,7 +141,7 @@ impl<C: Clock> Model<C> {
         }
     }
 
-    /// Runs a history. Returns the first lease that ended early.
+    /// Runs a history and describes the first premature expiry, if any.
     fn run(mut self, events: &[Event]) -> Option<String> {
         events.iter().find_map(|event| self.apply_event(event))
     }
@@ -209,8 +210,8 @@ impl<C: Clock> Model<C> {
     }
 }
 
-/// Runs generated histories with this clock, and returns how many of them end a lease early.
-fn count_early_ends<C: Clock>(histories: usize) -> usize {
+/// Runs generated histories against clock `C` and counts those in which a lease expires early.
+fn count_early_expiries<C: Clock>(histories: usize) -> usize {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let strategy = prop::collection::vec(any_event(), 40..160);
     (0..histories)
@@ -224,17 +225,17 @@ fn count_early_ends<C: Clock>(histories: usize) -> usize {
 
 #[test]
 fn model_finds_clock_that_makes_up_for_time() {
-    assert!(count_early_ends::<MakesUpForLostTime>(500) > 0);
+    assert!(count_early_expiries::<MakesUpForLostTime>(500) > 0);
 }
 
 #[test]
 fn model_finds_clock_with_outdated_stamps() {
-    assert!(count_early_ends::<TimerOnly>(500) > 0);
+    assert!(count_early_expiries::<TimerOnly>(500) > 0);
 }
 
 #[test]
 fn real_clock_passes_the_same_histories() {
-    assert_eq!(count_early_ends::<LeaseClock>(2_000), 0);
+    assert_eq!(count_early_expiries::<LeaseClock>(2_000), 0);
 }
 
 proptest! {
@@ -245,11 +246,11 @@ proptest! {
         prop_assert_eq!(Model::<LeaseClock>::new().run(&events), None);
     }
 
-    /// The lease of a dead client ends in time, despite crashed leaders, pauses and lost quorums. [`Cluster`] checks
-    /// that it doesn't end early.
+    /// A dead client's lease expires on time despite leader crashes, pauses and quorum loss. [`Cluster`] checks that it
+    /// doesn't expire early.
     #[test]
     fn lease_of_dead_client_ends_in_time(
-        turns in prop::collection::vec((select(vec![0, 1, 2, 3]), 100_u64..2_500), 0..12),
+        faults in prop::collection::vec((select(vec![0, 1, 2, 3]), 100_u64..2_500), 0..12),
         ttl in 1_000_u64..8_000,
         renewals in 0_u64..3,
     ) {
@@ -266,19 +267,19 @@ proptest! {
             cluster.renew(LeaseId(1));
             cluster.pass(Duration::from_millis(50));
         }
-        for (turn, ms) in turns {
-            let span = Duration::from_millis(ms);
-            match turn {
-                0 => cluster.pass(span),
-                1 => cluster.pause(span),
+        for (fault, ms) in faults {
+            let duration = Duration::from_millis(ms);
+            match fault {
+                0 => cluster.pass(duration),
+                1 => cluster.pause(duration),
                 2 => {
                     cluster.set_quorum(false);
-                    cluster.pass(span);
+                    cluster.pass(duration);
                     cluster.set_quorum(true);
                 }
                 _ => {
                     cluster.crash(ms % 2 == 0);
-                    cluster.pass(span);
+                    cluster.pass(duration);
                     cluster.elect("n2");
                 }
             }

@@ -1,8 +1,8 @@
-//! Runs the scripts in `golden/leases/`. They combine the lease clocks of several leaders with the state machine, in
-//! simulated time. After every command, the invariants must hold and both replicas must agree. An expiry also fails the
-//! script if it comes earlier than one TTL after an acknowledged renewal was sent.
+//! Runs the scripts in `golden/leases/`, which drive the state machine and the lease clocks of successive leaders in
+//! simulated time. After every command, the invariants must hold and both replicas must agree. A script also fails if a
+//! lease expires less than one TTL after an acknowledged renewal was sent.
 //!
-//! `UPDATE_GOLDENFILES=1` writes the outputs again. Read them before you commit them.
+//! Set `UPDATE_GOLDENFILES=1` to regenerate the expected output, and review the diff before committing.
 
 use std::{error::Error, fmt::Write as _, time::Duration};
 
@@ -63,7 +63,7 @@ impl ScriptRunner {
         }
     }
 
-    /// Returns the id of a lease, which is given as a number or as an instance that the lease holds.
+    /// Resolves a lease, given either its id or the name of an instance attached to it.
     fn lease(&self, text: &str) -> Result<LeaseId, Failure> {
         if let Ok(number) = text.parse() {
             return Ok(LeaseId(number));
@@ -80,16 +80,16 @@ impl ScriptRunner {
     fn write(&mut self, command: Command) -> String {
         let what = match self.cluster.run(command) {
             Ok(Outcome::Registered { instance, effect }) => {
-                let how = match effect {
+                let effect = match effect {
                     RegisterEffect::Created => "created",
                     RegisterEffect::Changed => "changed",
                     RegisterEffect::Unchanged => "unchanged",
                     RegisterEffect::TookOver => "taken over",
                 };
-                let held = instance
+                let hold = instance
                     .lease
                     .map_or("permanent".into(), |(id, _)| format!("lease {id}"));
-                format!("{} is registered: {how}, {held}", instance.key())
+                format!("{} is registered: {effect}, {hold}", instance.key())
             }
             Ok(Outcome::Granted(lease)) => format!("lease {} is granted", lease.lease_id),
             Ok(other) => format!("{other:?}"),
@@ -116,10 +116,10 @@ impl ScriptRunner {
         };
         for instance in state.select(&all, None).take(SHOWN_MAX) {
             let lease = instance.lease_id().and_then(|id| state.lease(id));
-            let held = lease.map_or("permanent".into(), |lease| {
+            let hold = lease.map_or("permanent".into(), |lease| {
                 format!("lease {}, {} left", lease.lease_id, seconds(lease.remaining))
             });
-            let _ = write!(text, "\n  {}: {held}", instance.key());
+            let _ = write!(text, "\n  {}: {hold}", instance.key());
         }
         if instances > SHOWN_MAX {
             text.push_str("\n  …");
@@ -127,7 +127,7 @@ impl ScriptRunner {
         text
     }
 
-    /// Returns how long an instance existed after its last renewal, or an error if that is longer than promised.
+    /// Reports how long an instance outlived its last renewal. Fails if that exceeds the guaranteed upper bound.
     fn check_expiry(&self, name: &str) -> Result<String, Failure> {
         let gone = self.cluster.gone.get(&key(name)).ok_or("the instance still exists")?;
         let (took, allowed) = (gone.took(), gone.allowed());
@@ -166,7 +166,7 @@ impl ScriptRunner {
 
     /// Advances time until no lease is due, and returns how many entries that took.
     fn until_nothing_is_due(&mut self) -> String {
-        let (entries, begin) = (self.cluster.entries, self.cluster.now);
+        let (entries, started_at) = (self.cluster.entries, self.cluster.now);
         self.cluster.most_removed = 0;
         let before = self.cluster.registry.state().instance_count();
         while let Some(next) = self.cluster.registry.next_deadline() {
@@ -181,11 +181,11 @@ impl ScriptRunner {
             before - self.cluster.registry.state().instance_count(),
             self.cluster.entries - entries,
             self.cluster.most_removed,
-            seconds(self.cluster.now - begin)
+            seconds(self.cluster.now - started_at)
         )
     }
 
-    /// Runs a command that writes, and advances time until it is applied.
+    /// Runs a write command and advances time until it is applied.
     fn write_command(&mut self, name: &str, arguments: &mut ArgumentConsumer<'_>) -> Result<String, Failure> {
         let command = match name {
             // register NAME [ttl=DURATION | lease=ID] [incarnation=N]
@@ -222,7 +222,7 @@ impl ScriptRunner {
         let mut arguments = command.consume_args();
         let mut output = String::new();
         match command.name.as_str() {
-            // A node becomes the leader. It commits the entries that survived its predecessor.
+            // Elects a leader, which commits any surviving entries from the previous term.
             "elect" => self.cluster.elect(next_argument(&mut arguments, "a name")?),
             // The leader crashes. Its entries in flight are lost unless in-flight-survives=true.
             "crash" => {
@@ -245,7 +245,7 @@ impl ScriptRunner {
                 let lease = self.lease(next_argument(&mut arguments, "a lease or an instance")?)?;
                 self.cluster.renew(lease);
             }
-            // The batching window of renewals.
+            // Sets the batching window for renewals.
             "batching-window" => {
                 self.cluster.batching_window = parse_duration(next_argument(&mut arguments, "a duration")?)?;
             }
@@ -317,15 +317,15 @@ macro_rules! scripts {
 
         #[test]
         fn every_script_is_run() {
-            let folder = format!("{}/tests/golden/leases", env!("CARGO_MANIFEST_DIR"));
-            let files = std::fs::read_dir(folder).unwrap();
+            let directory = format!("{}/tests/golden/leases", env!("CARGO_MANIFEST_DIR"));
+            let files = std::fs::read_dir(directory).unwrap();
             let mut files: Vec<_> = files
                 .map(|file| file.unwrap().path().file_stem().unwrap().to_string_lossy().into_owned())
                 .collect();
             files.sort();
-            let mut told = vec![$(stringify!($name)),*];
-            told.sort_unstable();
-            assert_eq!(files, told);
+            let mut listed = vec![$(stringify!($name)),*];
+            listed.sort_unstable();
+            assert_eq!(files, listed);
         }
     };
 }

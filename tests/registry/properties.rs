@@ -59,7 +59,7 @@ fn restored(state: &State) -> State {
     restored
 }
 
-/// Gives all invalid fields the same problem, because the naive model doesn't tell them apart.
+/// Normalises the `problem` of `InvalidField` rejections, which the naive model doesn't track.
 fn without_problems(mut applied: Applied) -> Applied {
     for reply in &mut applied.replies {
         if let Err(Rejection::InvalidField { problem, .. }) = &mut reply.result {
@@ -76,14 +76,14 @@ fn settings(are_tight: bool) -> Settings {
 /// Checks that the revisions of an entry are consecutive, its changes are in order, and rejected commands change
 /// nothing.
 fn check_order(before: Revision, entry: &Entry, applied: &Applied) {
-    let places: Vec<_> = applied
+    let sort_keys: Vec<_> = applied
         .changes
         .iter()
         .map(|change| (change.revision, change.key()))
         .collect();
-    assert!(places.windows(2).all(|pair| pair[0] < pair[1]), "{places:?}");
+    assert!(sort_keys.windows(2).all(|pair| pair[0] < pair[1]), "{sort_keys:?}");
     assert!(
-        places
+        sort_keys
             .iter()
             .all(|(revision, _)| before < *revision && *revision <= applied.revision)
     );
@@ -93,27 +93,27 @@ fn check_order(before: Revision, entry: &Entry, applied: &Applied) {
             .iter()
             .all(|change| change.before.is_some() || change.after.is_some())
     );
-    let changed: BTreeSet<Revision> = places.into_iter().map(|(revision, _)| revision).collect();
+    let changed: BTreeSet<Revision> = sort_keys.into_iter().map(|(revision, _)| revision).collect();
     assert_eq!(applied.replies.len(), entry.requests.len());
     assert_eq!(applied.renewals.len(), entry.renewals.len());
     let mut last = None;
     for (request, reply) in entry.requests.iter().zip(&applied.replies) {
-        // A repeated attempt receives an earlier outcome.
+        // A deduplicated retry returns the outcome and revision of the original attempt.
         if request.id.is_some() && reply.revision <= last.unwrap_or(before) {
             continue;
         }
-        let moved = last.map(|last: Revision| reply.revision.0 - last.0);
+        let delta = last.map(|last: Revision| reply.revision.0 - last.0);
         assert!(
-            moved.is_none_or(|moved| moved <= 1),
+            delta.is_none_or(|delta| delta <= 1),
             "a command added several revisions"
         );
         if reply.result.is_err() {
             assert!(
-                moved.is_none_or(|moved| moved == 0),
+                delta.is_none_or(|delta| delta == 0),
                 "a rejected command added a revision"
             );
         }
-        if moved == Some(1) {
+        if delta == Some(1) {
             let makes_no_change = matches!(
                 reply.result,
                 Ok(Outcome::Granted(_)
@@ -128,15 +128,14 @@ fn check_order(before: Revision, entry: &Entry, applied: &Applied) {
     assert!(last.is_none_or(|last| last == applied.revision));
 }
 
-/// Checks that incarnations only increase and that a deregistered one never returns. An Update or Deregister must not
-/// affect a later incarnation than its own. A renewal must not be acknowledged after the end of its lease, and a lease
-/// must end only once.
+/// Checks that incarnations never decrease and that a deregistered incarnation never reappears. An Update or Deregister
+/// must not affect a newer incarnation. A lease is removed at most once, and can't be renewed afterwards.
 #[derive(Default)]
 struct IncarnationChecker {
     /// The last incarnation of each key.
     incarnation: BTreeMap<InstanceKey, Incarnation>,
-    /// The incarnations that ended with a Deregister.
-    over: BTreeSet<(InstanceKey, Incarnation)>,
+    /// The incarnations that were explicitly deregistered.
+    deregistered: BTreeSet<(InstanceKey, Incarnation)>,
     ended_leases: BTreeMap<LeaseId, Revision>,
 }
 
@@ -152,12 +151,15 @@ impl IncarnationChecker {
         for change in &applied.changes {
             let key = change.key().clone();
             if let Some(after) = &change.after {
-                let life = after.spec.incarnation;
-                let last = self.incarnation.insert(key.clone(), life).unwrap_or_default();
-                assert!(life >= last, "{key} went from incarnation {last} back to {life}");
+                let incarnation = after.spec.incarnation;
+                let last = self.incarnation.insert(key.clone(), incarnation).unwrap_or_default();
                 assert!(
-                    life.0 == 0 || !self.over.contains(&(key.clone(), life)),
-                    "{key} returned with the deregistered incarnation {life}"
+                    incarnation >= last,
+                    "{key} went from incarnation {last} back to {incarnation}"
+                );
+                assert!(
+                    incarnation.0 == 0 || !self.deregistered.contains(&(key.clone(), incarnation)),
+                    "{key} returned with the deregistered incarnation {incarnation}"
                 );
                 let lease = after.lease_id().filter(|id| *id < LeaseId::FIRST_CALLER_CHOSEN);
                 assert!(lease.is_none_or(|id| !self.ended_leases.contains_key(&id)));
@@ -166,7 +168,7 @@ impl IncarnationChecker {
                 continue;
             };
             if reason == RemoveReason::Deregistered {
-                self.over.insert((key, before.spec.incarnation));
+                self.deregistered.insert((key, before.spec.incarnation));
                 continue;
             }
             let lease = before
@@ -176,11 +178,14 @@ impl IncarnationChecker {
                 assert!(!renewed.contains(&lease), "one entry renewed and expired lease {lease}");
             }
             let ended = *self.ended_leases.entry(lease).or_insert(change.revision);
-            let is_callers = lease >= LeaseId::FIRST_CALLER_CHOSEN;
-            assert!(ended == change.revision || is_callers, "lease {lease} ended twice");
+            let is_caller_chosen = lease >= LeaseId::FIRST_CALLER_CHOSEN;
+            assert!(
+                ended == change.revision || is_caller_chosen,
+                "lease {lease} ended twice"
+            );
         }
         for (request, reply) in entry.requests.iter().zip(&applied.replies) {
-            let claims = match &request.command {
+            let requested = match &request.command {
                 Command::Update(update) => Some(update.incarnation),
                 Command::Deregister(deregister) => Some(deregister.incarnation),
                 _ => None,
@@ -189,18 +194,18 @@ impl IncarnationChecker {
                 reply.result,
                 Ok(Outcome::Updated { changed: true, .. } | Outcome::Deregistered { existed: true })
             );
-            let Some(claims) = claims.filter(|claims| acted && claims.0 > 0) else {
+            let Some(requested) = requested.filter(|requested| acted && requested.0 > 0) else {
                 continue;
             };
             let change = applied.changes.iter().find(|change| change.revision == reply.revision);
             let Some(change) = change else {
-                assert!(request.id.is_some(), "only a repeated attempt changes nothing");
+                assert!(request.id.is_some(), "only a deduplicated retry can be a no-op");
                 continue;
             };
-            let stood = change.before.as_ref().unwrap().spec.incarnation;
+            let stored = change.before.as_ref().unwrap().spec.incarnation;
             assert!(
-                stood <= claims,
-                "incarnation {claims} changed a record of incarnation {stood}"
+                stored <= requested,
+                "incarnation {requested} changed a record of incarnation {stored}"
             );
         }
     }
@@ -256,69 +261,69 @@ proptest! {
     ) {
         let mut registry = registry(Settings::default());
         let at = at.index(entries.len());
-        let mut held = None;
+        let mut saved = None;
         for (n, entry) in entries.iter().enumerate() {
             registry.apply(entry);
             if n == at {
-                held = Some((registry.state().clone(), items(registry.state())));
+                saved = Some((registry.state().clone(), items(registry.state())));
             }
         }
-        let (older, its_items) = held.expect("`at` is the index of an entry");
-        prop_assert_eq!(items(&older), its_items);
+        let (older, older_items) = saved.expect("`at` is the index of an entry");
+        prop_assert_eq!(items(&older), older_items);
         assert_invariants(&older);
         let changes = registry.state().changes_since(&older);
         let mut caught_up = view(&older);
         replay(&mut caught_up, &changes);
         prop_assert_eq!(caught_up, view(registry.state()));
-        // The result must be the same for versions that share no memory.
-        let apart = restored(registry.state()).changes_since(&restored(&older));
-        prop_assert_eq!(apart, changes);
+        // The diff must not depend on structural sharing between the two states.
+        let unshared = restored(registry.state()).changes_since(&restored(&older));
+        prop_assert_eq!(unshared, changes);
     }
 
     #[test]
     fn ended_incarnations_and_leases_never_return(mut entries in any_entries(40)) {
-        // A low limit for fences would let ended incarnations return.
+        // A low `max_fences` would evict fences and let old incarnations register again.
         for request in entries.iter_mut().flat_map(|entry| &mut entry.requests) {
             if let Command::ChangeSettings(change) = &mut request.command {
                 change.max_fences = None;
             }
         }
-        // After a jump of a day, all fences have expired and ended incarnations may return, so the checks start again.
+        // A one-day clock jump expires all fences, so old incarnations may legally reappear. Reset the checker then.
         let mut registry = registry(Settings::default());
-        let mut lives = IncarnationChecker::default();
+        let mut checker = IncarnationChecker::default();
         for entry in &entries {
             let before = registry.state().clock();
             let applied = registry.apply(entry);
             if registry.state().clock().since(before).as_secs() > 60 * 60 {
-                lives = IncarnationChecker::default();
-                let standing = view(registry.state());
-                let standing = standing.into_iter().map(|(key, record)| (key, record.spec.incarnation));
-                lives.incarnation = standing.collect();
+                checker = IncarnationChecker::default();
+                let registered = view(registry.state());
+                let registered = registered.into_iter().map(|(key, record)| (key, record.spec.incarnation));
+                checker.incarnation = registered.collect();
                 continue;
             }
-            lives.check(entry, &applied);
+            checker.check(entry, &applied);
         }
     }
 
     #[test]
     fn incomplete_snapshot_is_rejected_or_consistent(
         entries in any_entries(25),
-        place in any::<prop::sample::Index>(),
-        twice in any::<bool>(),
+        index in any::<prop::sample::Index>(),
+        duplicate in any::<bool>(),
     ) {
         let mut registry = registry(Settings::default());
         for entry in &entries {
             registry.apply(entry);
         }
         let mut items = items(registry.state());
-        let place = place.index(items.len());
-        if twice {
-            items.insert(place, items[place].clone());
+        let index = index.index(items.len());
+        if duplicate {
+            items.insert(index, items[index].clone());
         } else {
-            items.remove(place);
+            items.remove(index);
         }
         let read = State::from_items(items.into_iter().map(Ok::<_, InvalidSnapshot>));
-        prop_assert!(!twice || read.is_err());
+        prop_assert!(!duplicate || read.is_err());
         if let Ok(state) = read {
             assert_invariants(&state);
         }

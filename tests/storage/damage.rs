@@ -12,7 +12,7 @@ use crate::support::*;
 
 const RECORDS: u64 = 400;
 
-/// Returns a log of single synced records, as a crash leaves it: all of them are in the write-ahead log.
+/// Returns the directory of a crashed log. Each entry was synced separately and is still in the write-ahead log.
 fn crashed_log() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
@@ -29,7 +29,7 @@ fn write_ahead_log(directory: &Path) -> std::path::PathBuf {
         .expect("there is a write-ahead log with records")
 }
 
-/// Checks that the log can't be opened because of damage, and that the error names all of `names`. Returns the error.
+/// Asserts that opening the log fails with a corruption error that mentions all of `names`. Returns the message.
 fn check_corrupt(directory: &Path, names: &[&str]) -> String {
     let result = try_open(directory, LogLimits::default());
     let error = result.expect_err("corruption should be detected");
@@ -60,11 +60,11 @@ fn torn_tail_loses_no_earlier_records() {
             .unwrap();
         let log = open(copy.path());
         let (_, last) = log.bounds();
-        let last = last.expect("most records exist");
-        // A record takes 60 bytes or more.
+        let last = last.expect("most entries survive");
+        // Each entry takes at least 60 bytes on disk.
         assert!(
             RECORDS - 1 - last <= cut / 60 + 1,
-            "removing {cut} bytes lost {} records",
+            "removing {cut} bytes lost {} entries",
             RECORDS - 1 - last
         );
         assert!(last < RECORDS - 1);
@@ -104,7 +104,7 @@ fn corrupt_last_record_is_reported() {
     check_corrupt(template.path(), &[name, "offset"]);
 }
 
-/// Returns where the physical records of a write-ahead log begin. Its blocks have 32 KiB, and its headers 7 bytes.
+/// Returns the offsets of the physical records in a RocksDB write-ahead log (32 KiB blocks, 7-byte headers).
 fn record_starts(wal: &[u8]) -> Vec<usize> {
     let mut starts = Vec::new();
     let mut position = 0;
@@ -134,7 +134,7 @@ fn corruption_that_rocksdb_ignores_is_reported() {
         fs::write(&wal, bytes).unwrap();
         check_corrupt(copy.path(), &[&format!("offset {fifth_last}")]);
 
-        // RocksDB opens this log and silently drops confirmed records, so storage must check for this damage itself.
+        // RocksDB opens this log and silently drops acknowledged entries, which is why we need our own check.
         let mut options = Options::default();
         options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
         let db = DB::open_cf(&options, copy.path().join("log"), ["default", "log"]).unwrap();
@@ -149,7 +149,7 @@ fn corruption_that_rocksdb_ignores_is_reported() {
     }
 }
 
-/// Returns a closed log whose records are mostly in table files.
+/// Returns a closed log whose entries have mostly been flushed to table files.
 fn log_with_tables() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let log = open_with(directory.path(), SMALL_LIMITS);
@@ -209,18 +209,18 @@ fn missing_file_is_reported() {
 
 #[test]
 fn node_with_identity_refuses_to_start_without_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let data_dir = DataDir::open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let data_dir = DataDir::open(directory.path()).unwrap();
     let log = LogStore::open(&data_dir, |error| panic!("{error}")).unwrap();
     data_dir.save_identity(&identity(1)).unwrap();
     log.flush_and_close().unwrap();
     drop((log, data_dir));
-    fs::remove_dir_all(folder.path().join("log")).unwrap();
-    fs::remove_file(folder.path().join("log-format")).unwrap();
-    check_corrupt(folder.path(), &["the log is missing"]);
+    fs::remove_dir_all(directory.path().join("log")).unwrap();
+    fs::remove_file(directory.path().join("log-format")).unwrap();
+    check_corrupt(directory.path(), &["the log is missing"]);
 }
 
-/// Changes the database without the store's knowledge.
+/// Modifies the RocksDB database directly, bypassing the store.
 fn tamper(directory: &Path, change: impl FnOnce(&DB, &rocksdb::ColumnFamily)) {
     let options = Options::default();
     let db = DB::open_cf(&options, directory.join("log"), ["default", "log"]).unwrap();
@@ -272,7 +272,7 @@ fn corruption_found_by_read_stops_store() {
     let data_dir = DataDir::open(template.path()).unwrap();
     let (fatal, on_fatal) = fatal_counter();
     let log = LogStore::open_with(&data_dir, SMALL_LIMITS, on_fatal).unwrap();
-    // Opening has checked every block, but the disk may return other data later.
+    // Every block was verified on open. Simulate corruption that appears afterwards.
     for table in files(&template.path().join("log"), "sst") {
         let length = fs::metadata(&table).unwrap().len();
         let file = fs::OpenOptions::new().write(true).open(&table).unwrap();
@@ -311,10 +311,10 @@ fn purged_log_without_snapshot_is_rejected() {
     )
     .unwrap();
     log.purge_through(5, Bytes::new()).unwrap();
-    let error = verify_no_gap(&log, &snapshots).expect_err("the first six records are missing");
+    let error = verify_no_gap(&log, &snapshots).expect_err("the first six entries are missing");
     assert!(error.to_string().contains("there is no snapshot"), "{error}");
     snapshots.create(4).unwrap().commit().unwrap();
-    let error = verify_no_gap(&log, &snapshots).expect_err("record 5 is missing");
+    let error = verify_no_gap(&log, &snapshots).expect_err("entry 5 is missing");
     assert!(error.to_string().contains("ends at index 4"), "{error}");
     snapshots.create(7).unwrap().commit().unwrap();
     verify_no_gap(&log, &snapshots).unwrap();

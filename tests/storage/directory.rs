@@ -1,4 +1,4 @@
-//! Tests of the data directory: its identity, its lock, and errors that say what to do.
+//! Tests the data directory's identity file, locking and error messages.
 
 use std::{
     fs,
@@ -165,7 +165,7 @@ fn directory_without_permission_is_rejected() {
         let error = DataDir::open(&closed).expect_err("a read-only directory should be rejected");
         error.to_string()
     } else if is_installed("setpriv") {
-        // Root has all permissions, so run the test as another user, who must be able to read the program.
+        // Root bypasses permission checks, so run as an unprivileged user, from a copy of the binary it can read.
         let program = directory.path().join("program");
         fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();

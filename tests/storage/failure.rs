@@ -1,5 +1,5 @@
-//! Tests of failing disks. The store stops at the first failure, confirms nothing more and retries nothing. Everything
-//! that it has confirmed is still there.
+//! Tests disk failures. The store stops at the first error, without retrying or acknowledging any further writes. All
+//! previously acknowledged writes must survive.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -29,7 +29,7 @@ fn large_record(index: u64) -> RawEntry {
     }
 }
 
-/// The entry point of the processes that other tests start.
+/// The entry point for child processes spawned by other tests.
 #[test]
 #[ignore = "other tests run it as a separate process"]
 fn child() {
@@ -54,7 +54,7 @@ fn print_line(text: &str) {
     writeln!(std::io::stdout(), "{text}").unwrap();
 }
 
-/// Appends records until one fails, and checks that the store then rejects everything.
+/// Appends entries until a write fails, then checks that the store rejects all further operations.
 fn write_until_it_fails(directory: &Path) {
     let data_dir = DataDir::open(directory).unwrap();
     let fatal = Arc::new(AtomicUsize::new(0));
@@ -91,7 +91,7 @@ fn write_until_it_fails(directory: &Path) {
     print_line("stopped permanently");
 }
 
-/// Appends, truncates, votes and purges until the process is killed, and prints how many records are confirmed.
+/// Appends, truncates, votes and purges until killed, printing the number of acknowledged entries as it goes.
 fn write_until_killed(directory: &Path) {
     let log = open_with(directory, SMALL_LIMITS);
     let mut next = log.bounds().1.map_or(0, |last| last + 1);
@@ -139,7 +139,7 @@ fn confirmed_records_survive_kill_9() {
         let (first, last) = (first.unwrap(), last.unwrap());
         assert!(
             last + 1 >= confirmed,
-            "round {round}: {confirmed} records were confirmed, but the last one is {last}"
+            "round {round}: {confirmed} entries were confirmed, but the last one is {last}"
         );
         assert_eq!(read_all(&log), records(first..last + 1, 1), "round {round}");
         assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"a vote")));
@@ -148,7 +148,7 @@ fn confirmed_records_survive_kill_9() {
     }
 }
 
-/// Checks the output of `write_until_it_fails`, and that all confirmed records are there.
+/// Checks the output of `write_until_it_fails` and verifies that all acknowledged entries survived.
 fn check_failed(output: &str, cause: &str, directory: &Path) {
     assert!(output.contains("stopped permanently"), "{output}");
     assert!(
@@ -157,13 +157,13 @@ fn check_failed(output: &str, cause: &str, directory: &Path) {
     );
     let (_, confirmed) = output
         .split_once("confirmed ")
-        .expect("the output has the number of records");
+        .expect("the output has the number of entries");
     let confirmed: u64 = confirmed.split_once('.').unwrap().0.parse().unwrap();
     assert!(confirmed > 0, "{output}");
     let found = read_all(&open(directory));
     assert!(
         found.len() as u64 >= confirmed,
-        "only {} of {confirmed} confirmed records exist",
+        "only {} of {confirmed} confirmed entries exist",
         found.len()
     );
     assert!((0..).zip(&found).all(|(index, found)| *found == large_record(index)));
@@ -177,7 +177,7 @@ fn check_failing(wrapper: &str, cause: &str) {
 
 #[test]
 fn failed_write_stops_store_permanently() {
-    // Writes beyond the size limit fail. The signal that comes with them is ignored.
+    // Ignore SIGXFSZ, so that exceeding the file size limit fails the write instead of killing the process.
     check_failing(r#"trap '' XFSZ; ulimit -f 2048; exec "$@""#, "File too large");
 }
 
@@ -191,8 +191,8 @@ fn failed_sync_stops_store_permanently() {
     check_failing(wrapper, "Input/output error");
 }
 
-/// Lets another program fill the disk twice. The first time, the log continues with its reserve. The second time, it
-/// waits for space.
+/// Fills the disk twice with a ballast file. The first time, the log releases its reserved space and keeps going. The
+/// second time, it blocks until space is freed.
 fn fill_disk(directory: &Path) {
     let data = directory.join("data");
     let data_dir = DataDir::open(&data).unwrap();
@@ -318,7 +318,7 @@ fn fail_with_queued_writes(directory: &Path) {
     let (fatal, on_fatal) = fatal_counter();
     let log = LogStore::open(&DataDir::open(directory).unwrap(), on_fatal).unwrap();
     let (release_tx, _finished_rx) = block_writer(&log, 0);
-    // This record fills a whole batch, and exceeds the file size limit.
+    // This entry fills a whole batch and exceeds the file size limit.
     let bytes = vec![0; 8 << 20].into();
     log.append(vec![RawEntry { index: 1, bytes }], Box::new(drop));
     let (tx, results) = mpsc::channel();
@@ -353,7 +353,7 @@ const DISK_IMAGE_SCRIPT: &str = r#"unshare -m sh -c '
         mount -o loop $image cut && cp -a cut kept-${image%.img} && umount cut || exit 1
     done' sh "$@""#;
 
-/// Writes, and saves an image of the disk after each confirmation. The image contains only what was synced.
+/// Simulates power loss by copying the disk image after each round of writes. The copy holds only fsynced data.
 fn lose_power(directory: &Path) {
     let data_dir = DataDir::open(&directory.join("disk/data")).unwrap();
     let log = LogStore::open(&data_dir, |error| panic!("{error}")).unwrap();
@@ -423,10 +423,10 @@ fn failed_snapshot_keeps_previous_one() {
     let first = writer.commit().unwrap();
     let mut writer = snapshots.create(2).unwrap();
     writer.write_all(b"the second").unwrap();
-    // Without the folder, neither the rename nor anything after it can succeed.
+    // Move the directory away, so that the rename in `commit` fails.
     let moved_path = directory.path().join("away");
     std::fs::rename(snapshots.directory(), &moved_path).unwrap();
-    let error = writer.commit().expect_err("the folder is missing");
+    let error = writer.commit().expect_err("the directory is missing");
     assert!(
         matches!(error, StorageError::Failed { action: "rename", .. }),
         "{error:?}"

@@ -1,4 +1,4 @@
-//! Tests of the log: confirmed records survive in order and unchanged.
+//! Tests the log store. Acknowledged entries must be durable, ordered and intact.
 
 use std::{
     collections::BTreeMap,
@@ -40,7 +40,7 @@ fn every_write_survives_restart_and_kill_9() {
         assert_eq!(read_all(log), expected);
         assert_eq!(log.stats().durable_index, expected.last().map(|record| record.index));
     };
-    let survive = |log: LogStore, expected: &[RawEntry]| {
+    let check_recovery = |log: LogStore, expected: &[RawEntry]| {
         check(&log, expected);
         let copy = crash(path);
         check(&open(copy.path()), expected);
@@ -51,35 +51,35 @@ fn every_write_survives_restart_and_kill_9() {
         log
     };
 
-    let log = survive(open(path), &[]);
+    let log = check_recovery(open(path), &[]);
     set_marker(&log, Marker::Vote, b"term 1").unwrap();
-    let log = survive(log, &[]);
+    let log = check_recovery(log, &[]);
     assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"term 1")));
 
     append(&log, records(0..10, 1)).unwrap();
-    let log = survive(log, &records(0..10, 1));
+    let log = check_recovery(log, &records(0..10, 1));
     log.truncate_from(6).unwrap();
     append(&log, records(6..8, 2)).unwrap();
     let expected = [records(0..6, 1), records(6..8, 2)].concat();
-    let log = survive(log, &expected);
+    let log = check_recovery(log, &expected);
     log.truncate_from(0).unwrap();
     append(&log, records(0..20, 3)).unwrap();
-    let log = survive(log, &records(0..20, 3));
+    let log = check_recovery(log, &records(0..20, 3));
 
     log.purge_through(4, Bytes::from_static(b"purged 4")).unwrap();
     set_marker(&log, Marker::Acknowledged, b"19").unwrap();
-    let log = survive(log, &records(5..20, 3));
+    let log = check_recovery(log, &records(5..20, 3));
     assert_eq!(log.marker(Marker::Purged), Some(Bytes::from_static(b"purged 4")));
     assert_eq!(log.marker(Marker::Acknowledged), Some(Bytes::from_static(b"19")));
     assert_eq!((log.bounds(), log.purged_through()), ((Some(5), Some(19)), Some(4)));
 
-    // Purge more than there is, as after the installation of a snapshot.
+    // Purge past the end of the log, as happens after installing a snapshot.
     log.purge_through(99, Bytes::from_static(b"purged 99")).unwrap();
     set_marker(&log, Marker::Vote, b"term 2").unwrap();
-    let log = survive(log, &[]);
+    let log = check_recovery(log, &[]);
     assert_eq!((log.bounds(), log.purged_through()), ((None, None), Some(99)));
     append(&log, records(100..103, 4)).unwrap();
-    let log = survive(log, &records(100..103, 4));
+    let log = check_recovery(log, &records(100..103, 4));
     assert_eq!(log.marker(Marker::Vote), Some(Bytes::from_static(b"term 2")));
 }
 
@@ -117,7 +117,7 @@ fn commit_marker_survives_kill_after_50_ms() {
         let delays = if index % 2 == 0 {
             &mut awake
         } else {
-            // Let the writer's thread fall asleep.
+            // Let the writer thread go idle.
             thread::sleep(Duration::from_millis(60));
             &mut asleep
         };
@@ -129,7 +129,7 @@ fn commit_marker_survives_kill_after_50_ms() {
             let contains = |bytes: Vec<u8>| bytes.windows(marker.len()).any(|part| part == marker.as_bytes());
             written.iter().any(|file| contains(std::fs::read(file).unwrap()))
         });
-        // On a busy machine, this thread sees the marker much later. The file's modification time is more precise.
+        // Measure the delay with the file's mtime, since polling can lag far behind on a busy machine.
         let written = files(&directory.path().join("log"), "log");
         let written = written.iter().map(|file| file.metadata().unwrap().modified().unwrap());
         delays.push(written.max().unwrap().duration_since(started_at).unwrap_or_default());
@@ -154,8 +154,8 @@ fn records_are_readable_before_they_are_durable() {
     assert_eq!(log.read_recent(1..500, usize::MAX).unwrap(), Some(records(1..500, 1)));
     release_tx.send(()).unwrap();
     finished_rx.recv().unwrap();
-    wait_until("all is durable", || log.stats().durable_index == Some(499));
-    // The tail in memory is small again, so the older records must be read from the disk.
+    wait_until("all entries are durable", || log.stats().durable_index == Some(499));
+    // Once durable, older entries are evicted from the in-memory tail and must be read from disk.
     assert_eq!(log.read_recent(1..500, usize::MAX).unwrap(), None);
     assert_eq!(log.read(1..500, usize::MAX).unwrap(), records(1..500, 1));
 }
@@ -210,8 +210,8 @@ fn vote_is_confirmed_only_after_sync() {
         });
         log.set_marker(Marker::Vote, Bytes::from_static(b"vote"), Some(done));
         assert!(receiver.recv_timeout(TIMEOUT).unwrap() > before);
-        // If a callback drops the last handle, the store closes in the background. If this process exited meanwhile,
-        // RocksDB would abort it.
+        // If the callback drops the last handle, the store closes in the background. That would race with process exit
+        // and could make RocksDB abort.
         wait_until("the callback has dropped its handle", || Arc::strong_count(&log) == 1);
     }
 }
@@ -221,7 +221,7 @@ fn empty_append_waits_for_earlier_writes() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     append(&log, records(0..10, 1)).unwrap();
-    // No caller waits for a truncation, so it is only synced with the next operation that needs a sync.
+    // Truncation doesn't fsync by itself. It becomes durable with the next operation that does.
     log.truncate_from(6).unwrap();
     append(&log, Vec::new()).unwrap();
     assert_eq!(read_all(&open(crash(directory.path()).path())), records(0..6, 1));
@@ -241,13 +241,13 @@ fn full_queue_blocks_appends_and_reports_pressure() {
         }
     });
     wait_until("the queue is full", || log.stats().queued_writes == 65_536);
-    wait_until("the pressure shows the delay", || {
+    wait_until("the stats report the write delay", || {
         log.stats().oldest_write_age.as_millis() >= 50
     });
     assert_eq!(log.bounds().1, Some(65_536));
     release_tx.send(()).unwrap();
     appender.join().unwrap();
-    wait_until("all is durable", || log.stats().durable_index == Some(70_000));
+    wait_until("all entries are durable", || log.stats().durable_index == Some(70_000));
     assert_eq!(log.stats().queued_writes, 0);
 }
 
@@ -339,10 +339,10 @@ fn reads_have_no_gaps_during_purge_and_truncation() {
         .map(|seed| {
             let (log, stop) = (log.clone(), Arc::clone(&stop));
             thread::spawn(move || {
-                let mut random = StdRng::seed_from_u64(seed);
+                let mut rng = StdRng::seed_from_u64(seed);
                 let mut reads = 0_u64;
                 while !stop.load(Ordering::Relaxed) || reads < 50 {
-                    let start = random.random_range(0..RECORDS);
+                    let start = rng.random_range(0..RECORDS);
                     let found = log.read(start..start + 500, usize::MAX).unwrap();
                     let Some(first) = found.first().map(|record| record.index) else {
                         continue;
@@ -394,7 +394,7 @@ fn purge_frees_disk_space() {
     };
     wait_until("tables are written", || size() > 20 << 20);
     log.purge_through(9_899, Bytes::from_static(b"9899")).unwrap();
-    // The next flush and compactions remove the rest.
+    // Write more to trigger the flush and compactions that reclaim the remaining space.
     for batch in 100..110_u64 {
         append(&log, (batch * 100..batch * 100 + 100).map(large_record).collect()).unwrap();
     }
@@ -412,7 +412,7 @@ fn log_matches_map_after_random_writes() {
 
 /// Runs random writes, restarts and crashes, and compares the log with a map after each step.
 fn random_walk(seed: u64) {
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut directory = tempfile::tempdir().unwrap();
     let mut log = open_with(directory.path(), SMALL_LIMITS);
     let mut model: BTreeMap<u64, RawEntry> = BTreeMap::new();
@@ -420,23 +420,23 @@ fn random_walk(seed: u64) {
     let mut purged = None;
     for step in 0..300_u16 {
         let generation = u8::try_from(step % 250).unwrap();
-        match random.random_range(0..100) {
+        match rng.random_range(0..100) {
             0..60 => {
-                let new = records(next..next + random.random_range(1..40), generation);
+                let new = records(next..next + rng.random_range(1..40), generation);
                 next += new.len() as u64;
                 model.extend(new.iter().map(|record| (record.index, record.clone())));
                 log.append(new, Box::new(|result| result.unwrap()));
             }
             60..75 => {
                 let from = next
-                    .saturating_sub(random.random_range(0..60))
+                    .saturating_sub(rng.random_range(0..60))
                     .max(purged.map_or(0, |purged| purged + 1));
                 log.truncate_from(from).unwrap();
                 model.split_off(&from);
                 next = next.min(from);
             }
             75..85 => {
-                let through = next.saturating_sub(random.random_range(0..200)) + random.random_range(0..3);
+                let through = next.saturating_sub(rng.random_range(0..200)) + rng.random_range(0..3);
                 log.purge_through(through, Bytes::from(through.to_string())).unwrap();
                 model = model.split_off(&(through + 1));
                 purged = purged.max(Some(through));
@@ -457,7 +457,7 @@ fn random_walk(seed: u64) {
         }
         let expected: Vec<_> = model.values().cloned().collect();
         assert_eq!(read_all(&log), expected, "step {step}");
-        let start = random.random_range(0..next + 2);
+        let start = rng.random_range(0..next + 2);
         let expected: Vec<_> = model
             .range(start..start + 50)
             .map(|(_, record)| record.clone())

@@ -1,4 +1,4 @@
-//! Tests of storage on a real disk: confirmed writes survive, damage is found, and a failed disk is never used again.
+//! Tests storage on a real disk: acknowledged writes survive, corruption is detected, and I/O errors stop the store.
 #![cfg(feature = "server")]
 
 // `cfg(test)` tells clippy that helper functions in here are tests too.

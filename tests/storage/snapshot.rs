@@ -1,4 +1,4 @@
-//! Tests of snapshots. At every step of writing, receiving and replacing one, it is either complete or ignored.
+//! Tests that writing, receiving and replacing a snapshot are atomic: a partial snapshot is never visible.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ fn open_snapshots(directory: &Path) -> SnapshotStore {
     SnapshotStore::open(&DataDir::open(directory).unwrap()).unwrap()
 }
 
-/// Returns bytes that depend only on the index and exceed a reader's buffer.
+/// Returns a deterministic snapshot body that is larger than the read buffer.
 fn body(index: u64) -> Vec<u8> {
     (0..200_000_u64)
         .map(|position| u8::try_from((position * 7 + index) % 251).unwrap())
@@ -145,7 +145,7 @@ fn crash_leaves_old_or_new_snapshot() {
     let complete_name = names(&snapshots).remove(0);
     drop(snapshots);
 
-    // Crashes during the write and before the rename.
+    // Simulate crashes at various points before the rename.
     for length in [
         0,
         1,
@@ -156,22 +156,26 @@ fn crash_leaves_old_or_new_snapshot() {
         complete.len(),
     ] {
         let directory = tempfile::tempdir().unwrap();
-        let folder = directory.path().join("snapshots");
-        fs::create_dir(&folder).unwrap();
-        fs::write(folder.join(&previous_name), &previous).unwrap();
-        fs::write(folder.join("00000000000000000002-id-2.0.partial"), &complete[..length]).unwrap();
+        let snapshot_dir = directory.path().join("snapshots");
+        fs::create_dir(&snapshot_dir).unwrap();
+        fs::write(snapshot_dir.join(&previous_name), &previous).unwrap();
+        fs::write(
+            snapshot_dir.join("00000000000000000002-id-2.0.partial"),
+            &complete[..length],
+        )
+        .unwrap();
         let snapshots = open_snapshots(directory.path());
         assert_eq!(snapshots.latest().unwrap().index, 1);
         assert_eq!(read(&snapshots.latest().unwrap()).unwrap(), body(1));
         assert_eq!(names(&snapshots), std::slice::from_ref(&previous_name));
     }
 
-    // A crash after the rename, before the old snapshot is deleted.
+    // Simulate a crash after the rename, but before the old snapshot is deleted.
     let directory = tempfile::tempdir().unwrap();
-    let folder = directory.path().join("snapshots");
-    fs::create_dir(&folder).unwrap();
-    fs::write(folder.join(&previous_name), &previous).unwrap();
-    fs::write(folder.join(&complete_name), &complete).unwrap();
+    let snapshot_dir = directory.path().join("snapshots");
+    fs::create_dir(&snapshot_dir).unwrap();
+    fs::write(snapshot_dir.join(&previous_name), &previous).unwrap();
+    fs::write(snapshot_dir.join(&complete_name), &complete).unwrap();
     let snapshots = open_snapshots(directory.path());
     assert_eq!(read(&snapshots.latest().unwrap()).unwrap(), body(2));
     assert_eq!(names(&snapshots), [complete_name]);
@@ -209,7 +213,7 @@ fn snapshot_without_footer_is_rejected() {
     }
 }
 
-/// Receives a file as from a peer.
+/// Feeds `bytes` to the store as if a peer had sent them.
 fn receive(snapshots: &SnapshotStore, bytes: &[u8], size_bytes: u64) -> Result<SnapshotFile, StorageError> {
     let mut receiver = snapshots.receive(9, size_bytes)?;
     for chunk in bytes.chunks(10_001) {
@@ -270,7 +274,7 @@ fn incomplete_or_corrupt_peer_snapshot_is_rejected() {
 fn snapshot_with_same_index_replaces_previous_one() {
     let directory = tempfile::tempdir().unwrap();
     let path = write(&open_snapshots(directory.path()), 5).path;
-    // Earlier versions used other labels.
+    // Earlier versions used a different file name suffix.
     fs::rename(&path, path.with_file_name("00000000000000000005-term-1.snapshot")).unwrap();
     let snapshots = open_snapshots(directory.path());
     for _ in 0..2 {

@@ -1,5 +1,4 @@
-//! Helpers for the tests of storage: records, waiting for writes, simulated crashes, and tests that run as separate
-//! processes.
+//! Storage test helpers: log entries, blocking writes, simulated crashes and child processes.
 
 use std::{
     fs,
@@ -19,20 +18,20 @@ use roster::{
     storage::{DataDir, Identity, LogLimits, LogStorage as _, LogStore, Marker, OpenError, RawEntry, StorageError},
 };
 
-/// The timeout of every wait.
+/// The timeout for all blocking operations.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The environment variable with the role of a child process.
 const ROLE: &str = "STORAGE_TEST_ROLE";
 /// The environment variable with the directory of a child process.
 const DIRECTORY: &str = "STORAGE_TEST_DIRECTORY";
 
-/// Limits with little memory, so that reads reach the disk and writes reach table files.
+/// Small memory limits that force reads to hit the disk and writes to be flushed to table files.
 pub(crate) const SMALL_LIMITS: LogLimits = LogLimits {
     tail_max_bytes: 4 << 10,
     write_buffer_bytes: 64 << 10,
 };
 
-/// Returns a record whose bytes depend only on its index and a generation.
+/// Returns a log entry whose contents are determined by `index` and `generation`.
 pub(crate) fn record(index: u64, generation: u8) -> RawEntry {
     let length = 20 + usize::try_from(index % 90).unwrap();
     let mut bytes = vec![generation; length];
@@ -47,7 +46,7 @@ pub(crate) fn records(range: std::ops::Range<u64>, generation: u8) -> Vec<RawEnt
     range.map(|index| record(index, generation)).collect()
 }
 
-/// Opens a log with the default limits. The test fails if the log does.
+/// Opens a log with the default limits. Any fatal storage error causes a panic.
 pub(crate) fn open(path: &Path) -> LogStore {
     open_with(path, LogLimits::default())
 }
@@ -61,7 +60,7 @@ pub(crate) fn try_open(path: &Path, limits: LogLimits) -> Result<LogStore, OpenE
     LogStore::open_with(&data_dir, limits, |error| panic!("storage failed: {error}"))
 }
 
-/// Appends records and waits until they are synced.
+/// Appends entries and waits until they are synced.
 pub(crate) fn append(log: &LogStore, records: Vec<RawEntry>) -> Result<(), StorageError> {
     let (sender, receiver) = mpsc::channel();
     log.append(records, Box::new(move |result| sender.send(result).unwrap()));
@@ -76,8 +75,8 @@ pub(crate) fn set_marker(log: &LogStore, marker: Marker, bytes: &'static [u8]) -
     receiver.recv_timeout(TIMEOUT).unwrap()
 }
 
-/// Appends one record and blocks the writer in its callback until the caller sends on the first channel. The second
-/// channel reports the end of the callback.
+/// Appends one entry and blocks the writer thread in its callback. Returns a sender that unblocks the writer and a
+/// receiver that fires when the callback finishes.
 pub(crate) fn block_writer(log: &LogStore, index: u64) -> (mpsc::Sender<()>, mpsc::Receiver<()>) {
     let (entered_tx, entered_rx) = mpsc::channel();
     let (release_tx, release_rx) = mpsc::channel();
@@ -106,8 +105,8 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Copies all files as a `kill -9` at this moment would leave them. RocksDB changes files in the background, so the
-/// copy is repeated if any of them has changed meanwhile.
+/// Copies the directory as a `kill -9` would leave it. Retries if RocksDB's background threads modify a file during the
+/// copy.
 pub(crate) fn crash(path: &Path) -> tempfile::TempDir {
     let started_at = Instant::now();
     loop {
@@ -191,7 +190,7 @@ pub(crate) fn run_child(role: &str, directory: &Path, wrapper: &str) -> String {
     text
 }
 
-/// Returns the command that starts this process.
+/// Builds the command that `run_child` runs.
 pub(crate) fn child_command(role: &str, directory: &Path, wrapper: &str) -> Command {
     let mut command = Command::new("sh");
     command
@@ -203,7 +202,7 @@ pub(crate) fn child_command(role: &str, directory: &Path, wrapper: &str) -> Comm
     command
 }
 
-/// Returns the role and the directory of this process, if it is such a child.
+/// Returns this process's role and directory if it was spawned through `child_command`.
 pub(crate) fn child_role() -> Option<(String, PathBuf)> {
     Some((std::env::var(ROLE).ok()?, std::env::var_os(DIRECTORY)?.into()))
 }

@@ -1,4 +1,4 @@
-//! Tests of the queues in which calls wait for an entry.
+//! Tests how calls are queued and batched into log entries.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ fn waiting_writes_are_limited_in_size() {
             .iter()
             .filter(|result| matches!(result, Err(NodeError::Overloaded { .. })));
         assert_eq!(overloaded.count(), 600 - (32 << 20) / large.encoded.len());
-        write().await.expect("answered writes free their space");
+        write().await.expect("completed writes free up queue capacity");
     });
 }
 
@@ -34,7 +34,8 @@ fn lone_renewal_does_not_wait_for_batching_window() {
     run_test(1, HubLimits::default(), 2, async |nodes| {
         let node = &nodes.nodes[0];
         let lease_id = grant_lease(node).await;
-        // A busy machine can delay any renewal, and a periodic stamp can shorten the window of some.
+        // Wait for three fast renewals in a row. A single sample could be slow because the machine is busy, or fast
+        // because a tick entry happened to cut the batching window short.
         let mut fast_in_a_row = 0;
         let deadline = deadline_in(TIMEOUT);
         while fast_in_a_row < 3 {

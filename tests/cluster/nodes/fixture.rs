@@ -58,7 +58,7 @@ pub(crate) fn run_test<T>(size: u64, limits: HubLimits, threads: usize, test: im
 }
 
 impl Nodes {
-    /// Starts `size` nodes and waits until each answers a linearizable read.
+    /// Starts `size` nodes and waits until each can serve a linearizable read.
     async fn of(size: u64, limits: HubLimits) -> Self {
         let mut cluster = Cluster::stopped(size);
         cluster.settings.hub_limits = limits;
@@ -105,12 +105,12 @@ pub(crate) fn registry(node: &Node) -> RegistryClient<Api> {
     RegistryClient::new(api)
 }
 
-/// Returns the time after a duration from now.
+/// Returns a deadline `duration` from now.
 pub(crate) fn deadline_in(duration: Duration) -> Instant {
     Instant::now() + duration
 }
 
-/// Registers the permanent instance `number` of `web` and returns the revision. Another `text` changes the instance.
+/// Registers permanent instance `number` of `web` with `text` as its version, and returns the revision.
 pub(crate) async fn put(node: &Node, number: u64, text: &str) -> Revision {
     let instance = v1::Instance {
         version: text.into(),
@@ -123,7 +123,7 @@ pub(crate) async fn put(node: &Node, number: u64, text: &str) -> Revision {
 pub(crate) async fn put_many(node: &Node, numbers: std::ops::Range<u64>, bytes: usize) -> Revision {
     let instances = numbers.map(|number| {
         let mut instance = instance(number);
-        // The size of a value is limited.
+        // Split the metadata across several keys to stay under the value size limit.
         for at in 0..bytes.div_ceil(VALUE_BYTES) {
             let value = "x".repeat(VALUE_BYTES.min(bytes - at * VALUE_BYTES));
             instance.metadata.insert(format!("k{at:02}"), value);
@@ -159,8 +159,8 @@ async fn write(node: &Node, write: Write) -> Revision {
     revision
 }
 
-/// Handles the calls that other nodes forward to a node. While it is shut, it never answers: the node's Raft still
-/// works, but its API has stopped.
+/// Intercepts calls forwarded to a node. Once the gate is shut they hang forever, which simulates a node whose Raft
+/// layer is healthy but whose API is stuck.
 #[derive(Clone, Default)]
 pub(crate) struct Gate(Arc<GateState>);
 
@@ -180,17 +180,17 @@ impl Gate {
         );
     }
 
-    /// Stops answering from now on.
+    /// Makes all subsequent client calls hang.
     pub(crate) fn shut(&self) {
         self.0.shut.store(true, Ordering::SeqCst);
     }
 
-    /// Returns the number of renewal messages that it hasn't answered.
+    /// Returns the number of renewal messages the gate has blocked.
     pub(crate) fn renewals(&self) -> usize {
         self.0.renewals.load(Ordering::SeqCst)
     }
 
-    /// Returns the number of read index requests that it hasn't answered.
+    /// Returns the number of read index requests the gate has blocked.
     pub(crate) fn reads(&self) -> usize {
         self.0.reads.load(Ordering::SeqCst)
     }
@@ -198,9 +198,9 @@ impl Gate {
 
 impl ForwardHandler for Gate {
     fn forwarded(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
-        // `ConfirmLeader` belongs to the protocol between the nodes and is always answered.
-        let is_clients = !matches!(request.request, Some(Request::ConfirmLeader(_)));
-        if is_clients && self.0.shut.load(Ordering::SeqCst) {
+        // `ConfirmLeader` is part of the peer protocol rather than a client call, so it always gets through.
+        let is_client_call = !matches!(request.request, Some(Request::ConfirmLeader(_)));
+        if is_client_call && self.0.shut.load(Ordering::SeqCst) {
             match &request.request {
                 Some(Request::Renewals(_)) => self.0.renewals.fetch_add(1, Ordering::SeqCst),
                 Some(Request::ReadIndex(_)) => self.0.reads.fetch_add(1, Ordering::SeqCst),

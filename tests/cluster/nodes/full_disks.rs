@@ -27,7 +27,7 @@ fn exhausted_leader_forwards_writes_to_its_successor() {
     });
 }
 
-/// A repeated attempt changes nothing, but it would use up the space that removals need in the log.
+/// A deduplicated retry is a no-op, but would still consume log space that is needed for removals.
 #[test]
 fn repeated_write_is_rejected_until_disks_have_space() {
     run_test(3, HubLimits::default(), 2, async |nodes| {
@@ -44,16 +44,16 @@ fn repeated_write_is_rejected_until_disks_have_space() {
         for node in [leader, follower] {
             let new = node.write(request("r2", 2), deadline_in(TIMEOUT)).await;
             assert_eq!(new, Err(NodeError::DiskFull));
-            let repeated = node.write(request("r1", 1), deadline_in(TIMEOUT)).await;
-            assert_eq!(repeated, Err(NodeError::DiskFull));
+            let retry = node.write(request("r1", 1), deadline_in(TIMEOUT)).await;
+            assert_eq!(retry, Err(NodeError::DiskFull));
         }
         for node in &nodes.nodes {
             node.raft().set_disk_space(DiskSpace::Enough);
         }
-        let repeated = eventually("the write is accepted", async || {
+        let retry = eventually("the write is accepted", async || {
             follower.write(request("r1", 1), deadline_in(TIMEOUT)).await.ok()
         });
-        assert_eq!(repeated.await, first);
+        assert_eq!(retry.await, first);
     });
 }
 

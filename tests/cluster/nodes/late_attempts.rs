@@ -1,4 +1,4 @@
-//! Tests of attempts that were stuck in a connection, and reach the leader after a later write.
+//! Tests write attempts that are delayed in the network and reach the leader after a newer write.
 
 use roster::{
     model::NodeId,

@@ -1,5 +1,5 @@
-//! Tests with complete nodes in one process, in which responses or clients are blocked, or disks are full. Calls must
-//! still keep their deadlines, and old views must not be reported as fresh.
+//! Tests complete in-process nodes with hung responses, stalled clients and full disks. Calls must still honour their
+//! deadlines, and stale views must not be reported as fresh.
 #![allow(
     clippy::print_stdout,
     clippy::print_stderr,

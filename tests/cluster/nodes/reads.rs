@@ -1,4 +1,4 @@
-//! Tests of reads whose read index request is never answered.
+//! Tests reads whose read index request hangs.
 
 use std::time::Duration;
 
@@ -8,10 +8,9 @@ use tokio::time::Instant;
 use super::fixture::{Nodes, TIMEOUT, deadline_in, run_test};
 use crate::harness::in_process::eventually;
 
-/// The deadline of the read. It is shorter than the timeout of a read index request, which is 1 s plus 0.5 s of grace
-/// on the forward stream.
+/// The client's read timeout. Shorter than the read index timeout (1 s, plus a 0.5 s grace period for forwarding).
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
-/// A limit between the two, which allows for a busy machine.
+/// An upper bound on read latency: well above `READ_TIMEOUT` for busy machines, but below the read index timeout.
 const READ_DURATION_MAX: Duration = Duration::from_millis(1_200);
 /// The maximum duration of the leadership transfer. It leaves enough time for another read index request.
 const TRANSFER_DURATION_MAX: Duration = Duration::from_millis(700);
@@ -36,7 +35,7 @@ fn read_keeps_deadline_while_read_index_hangs() {
 
 #[test]
 fn pending_read_switches_to_new_leader() {
-    // If the transfer takes longer than the timeout of the request, the test proves nothing and is repeated.
+    // Retry if the leadership transfer is slow: we couldn't tell a prompt switch from a read index timeout.
     let conclusive = (0..ATTEMPTS_MAX).any(|_| run_test(3, HubLimits::default(), 2, read_during_transfer));
     assert!(
         conclusive,
@@ -44,18 +43,18 @@ fn pending_read_switches_to_new_leader() {
     );
 }
 
-/// Transfers the leadership during a read. Returns false if that took too long to prove anything.
+/// Transfers leadership during a read. Returns false if the transfer was too slow for a conclusive result.
 async fn read_during_transfer(nodes: &Nodes) -> bool {
     let (leader, gate, follower) = nodes.leader_and_follower().await;
     gate.shut();
-    let swallowed = gate.reads();
+    let reads_before = gate.reads();
     let started_at = Instant::now();
     let read = {
         let follower = follower.clone();
         tokio::spawn(async move { follower.read(ReadOptions::default(), deadline_in(TIMEOUT)).await })
     };
     eventually("the leader receives the request", async || {
-        (gate.reads() > swallowed).then_some(())
+        (gate.reads() > reads_before).then_some(())
     })
     .await;
     assert!(leader.raft().transfer_leadership(TIMEOUT).await);

@@ -1,4 +1,4 @@
-//! Tests of renewals that the leader has received and never answers.
+//! Tests renewals that reach the leader but never get a response.
 
 use roster::{node::Renewed, registry::RenewalOutcome, watch::HubLimits};
 
@@ -26,7 +26,7 @@ fn pending_renewal_switches_to_new_leader() {
         .await;
         assert!(leader.raft().transfer_leadership(TIMEOUT).await);
         let (_revision, results) = renewal.await.unwrap().unwrap();
-        // If the follower waited for the first leader, the renewal would time out.
+        // If the follower kept waiting for the old leader, the renewal would time out.
         assert!(
             matches!(results[..], [Renewed::Known(RenewalOutcome::Renewed { .. })]),
             "the renewal wasn't sent to the new leader: {results:?}"

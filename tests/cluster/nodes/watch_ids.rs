@@ -1,4 +1,4 @@
-//! Tests that the id of a watch on a WatchMany stream is free as soon as its end has been reported.
+//! Tests that a watch id on a WatchMany stream can be reused immediately after the client receives CANCELED.
 
 use roster::{
     watch::HubLimits,
@@ -11,8 +11,7 @@ use tonic::Streaming;
 use super::fixture::{Nodes, put, registry, run_test};
 use crate::support::{cancel, create, next, of};
 
-/// The number of attempts. The node learns of the new watch and of the old one's end at about the same time, and the
-/// order must not matter.
+/// The number of iterations. Creating the new watch races with cleaning up the old one, and either order must work.
 const ATTEMPTS: usize = 200;
 
 async fn reuse_watch_id(nodes: &Nodes) {

@@ -1,8 +1,7 @@
-//! Tests of watches whose client stops reading. Waiting steps are merged, and steps that haven't been sent don't count
-//! as seen.
+//! Tests watches under backpressure. Queued watch steps are merged, and unsent steps must not be treated as delivered.
 //!
-//! Everything runs on one thread and without a network. If the client doesn't read, the watch therefore stops after
-//! [`MESSAGES_WAITING`] messages.
+//! Everything runs on one thread with no network buffers, so a watch whose client stops reading blocks after exactly
+//! [`SEND_BUFFER_LEN`] messages.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,11 +18,11 @@ use tonic::Streaming;
 use super::fixture::{deregister, put, put_many, registry, run_test};
 use crate::support::{View, next, of, span};
 
-/// The time for which the client doesn't read. A node that reaches a quorum confirms its state more often than that,
-/// about every 0.5 s.
+/// The length of the client's stall. A healthy node confirms that its state is fresh about every 0.5 s, so it does so
+/// several times during the stall.
 const READ_PAUSE: Duration = Duration::from_millis(1_500);
-/// The number of messages that can wait for the client. A client that reads one message may receive as many again.
-const MESSAGES_WAITING: u64 = 4;
+/// The capacity of the send buffer, in messages. A single client read may drain the whole buffer.
+const SEND_BUFFER_LEN: u64 = 4;
 
 /// Watches `web`, starting with a snapshot.
 async fn watch(client: &mut RegistryClient<Api>, progress: Duration) -> Streaming<WatchResponse> {
@@ -35,7 +34,7 @@ async fn watch(client: &mut RegistryClient<Api>, progress: Duration) -> Streamin
     client.watch(request).await.unwrap().into_inner()
 }
 
-/// Opens a watch that sends no PROGRESS messages, and reads until it has shown instance 0.
+/// Opens a watch without PROGRESS messages and reads until instance 0 is in the view.
 async fn quiet_watch(node: &Node, view: &mut View) -> Streaming<WatchResponse> {
     let first = put(node, 0, "first").await;
     let mut watch = watch(&mut registry(node), Duration::from_secs(3_600)).await;
@@ -56,15 +55,15 @@ fn unsent_step_increases_age() {
         let node = &nodes.nodes[0];
         let mut view = View::default();
         let mut watch = quiet_watch(node, &mut view).await;
-        // Steps of the same instance can't be merged, so each message contains one step. To find that out, the node
-        // takes the following step from the queue and keeps it for the next message.
-        let steps = 2 * MESSAGES_WAITING + 2;
+        // Steps that touch the same instance can't be merged, so each gets its own message. The node only detects the
+        // conflict after dequeuing the next step, which it then holds for the next message.
+        let steps = 2 * SEND_BUFFER_LEN + 2;
         let mut last = 0;
         for number in 1..=steps {
             last = put(node, 0, &format!("text {number}")).await.as_i64();
         }
-        // The first read makes space for as many messages again. Then the second to last message waits for space, and
-        // the queue is empty, because the node has already taken the last step.
+        // The first read drains the send buffer, which refills and blocks on the second-to-last message. The watch's
+        // queue is now empty even though the last step is unsent, because the node has already dequeued it.
         view.take(next(&mut watch).await.unwrap());
         tokio::time::sleep(READ_PAUSE).await;
         for number in 2..=steps {
@@ -93,8 +92,8 @@ fn only_steps_of_different_instances_are_merged() {
         let node = &nodes.nodes[0];
         let mut view = View::default();
         let mut watch = quiet_watch(node, &mut view).await;
-        // The last of these waits for space, and later ones wait behind it.
-        for number in 1..=MESSAGES_WAITING + 1 {
+        // Fill the send buffer and block on one more message, so that later steps queue up.
+        for number in 1..=SEND_BUFFER_LEN + 1 {
             put(node, 0, &format!("text {number}")).await;
         }
         let mut ends = Vec::new();
@@ -105,7 +104,7 @@ fn only_steps_of_different_instances_are_merged() {
             }
             ends.push(end);
         }
-        for number in 1..=MESSAGES_WAITING + 1 {
+        for number in 1..=SEND_BUFFER_LEN + 1 {
             let message = next(&mut watch).await.unwrap();
             assert_eq!(message.changes.len(), 1, "message {number}");
             view.take(message);
@@ -132,22 +131,22 @@ fn unsent_catch_up_does_not_count_as_sent() {
         let node = &nodes.nodes[0];
         let mut view = View::default();
         let mut watch = quiet_watch(node, &mut view).await;
-        for number in 1..=MESSAGES_WAITING + 1 {
+        for number in 1..=SEND_BUFFER_LEN + 1 {
             put(node, 0, &format!("text {number}")).await;
         }
-        // This exceeds the queue, so the watch catches up from the history, with many messages.
+        // Overflow the queue, forcing the watch to catch up from the history in one step that spans many messages.
         for first in [100, 130, 160, 190] {
             put_many(node, first..first + 30, 60_000).await;
         }
         loop {
             let message = next(&mut watch).await.unwrap();
-            let begun = message.more;
+            let is_partial = message.more;
             view.take(message);
-            if begun {
+            if is_partial {
                 break;
             }
         }
-        // The rest of that step waits for space. Meanwhile the queue overflows again, and the history is compacted.
+        // While the rest of the catch-up step is blocked, overflow the queue again and compact the history.
         let last = put_many(node, 1_000..1_400, 10).await;
         let mut snapshots = 0;
         while view.position.as_ref().unwrap().revision < last.as_i64() {
@@ -168,23 +167,26 @@ fn unsent_catch_up_does_not_count_as_sent() {
 fn delayed_progress_does_not_overtake_changes() {
     run_test(1, HubLimits::default(), 0, async |nodes| {
         let node = &nodes.nodes[0];
-        let every = Duration::from_millis(100);
-        let (mut view, mut expected) = (View::default(), ExpectedTexts::default());
+        let interval = Duration::from_millis(100);
+        let (mut view, mut expected) = (View::default(), ExpectedVersions::default());
         let first = put(node, 0, "first").await;
         expected.at(first.as_i64()).insert(id(0), "first".to_owned());
-        let mut watch = watch(&mut registry(node), every).await;
+        let mut watch = watch(&mut registry(node), interval).await;
         expected.take(&mut view, next(&mut watch).await.unwrap());
-        // PROGRESS messages fill the available space, and one more waits.
-        tokio::time::sleep(every * u32::try_from(MESSAGES_WAITING + 3).unwrap()).await;
+        // Let PROGRESS messages fill the send buffer, with one more blocked behind them.
+        tokio::time::sleep(interval * u32::try_from(SEND_BUFFER_LEN + 3).unwrap()).await;
         let second = put(node, 0, "second").await;
         expected.at(second.as_i64()).insert(id(0), "second".to_owned());
-        let mut signs = 0;
+        let mut progress_count = 0;
         while view.position.as_ref().unwrap().revision < second.as_i64() {
             let message = next(&mut watch).await.unwrap();
-            signs += u64::from(message.kind() == Kind::Progress);
+            progress_count += u64::from(message.kind() == Kind::Progress);
             expected.take(&mut view, message);
         }
-        assert!(signs > MESSAGES_WAITING, "only {signs} PROGRESS messages");
+        assert!(
+            progress_count > SEND_BUFFER_LEN,
+            "only {progress_count} PROGRESS messages"
+        );
     });
 }
 
@@ -197,7 +199,7 @@ fn view_always_matches_its_position() {
             let node = &nodes.nodes[0];
             let mut watch = watch(&mut registry(node), Duration::from_millis(100)).await;
             let mut view = View::default();
-            let mut expected = ExpectedTexts::default();
+            let mut expected = ExpectedVersions::default();
             for turn in 0..60 {
                 for _ in 0..rng.random_range(0..12) {
                     let number = rng.random_range(0..8);
@@ -211,7 +213,7 @@ fn view_always_matches_its_position() {
                     }
                 }
                 for _ in 0..rng.random_range(0..12) {
-                    // Let the task of the watch run.
+                    // Let the watch task run.
                     tokio::task::yield_now().await;
                     let Some(message) = next(&mut watch).now_or_never() else {
                         break;
@@ -223,9 +225,9 @@ fn view_always_matches_its_position() {
             let mut progress = 0;
             while progress < 2 {
                 let message = next(&mut watch).await.unwrap();
-                let quiet = message.kind() == Kind::Progress;
+                let is_progress = message.kind() == Kind::Progress;
                 expected.take(&mut view, message);
-                progress += usize::from(quiet && view.position.as_ref().is_some_and(|at| at.revision == last));
+                progress += usize::from(is_progress && view.position.as_ref().is_some_and(|at| at.revision == last));
             }
         });
     }
@@ -235,18 +237,17 @@ fn id(number: u64) -> String {
     format!("i{number:06}")
 }
 
-/// The expected texts of all instances at each revision.
+/// The expected `version` of every instance at each revision.
 #[derive(Default)]
-struct ExpectedTexts(BTreeMap<i64, BTreeMap<String, String>>);
+struct ExpectedVersions(BTreeMap<i64, BTreeMap<String, String>>);
 
-impl ExpectedTexts {
-    /// Returns the texts at a revision, so that the caller can change them. A new revision starts with those of the one
-    /// before.
+impl ExpectedVersions {
+    /// Returns the expected versions at `revision`. A new revision starts as a copy of the previous one.
     fn at(&mut self, revision: i64) -> &mut BTreeMap<String, String> {
         let before = self
             .0
             .last_key_value()
-            .map(|(_, held)| held.clone())
+            .map(|(_, versions)| versions.clone())
             .unwrap_or_default();
         self.0.entry(revision).or_insert(before)
     }
@@ -257,18 +258,22 @@ impl ExpectedTexts {
 
     /// Applies a message to a view. After a complete step, the view must match its revision.
     fn take(&self, view: &mut View, message: WatchResponse) {
-        let whole = !message.more;
+        let is_complete = !message.more;
         view.take(message);
-        if !whole {
+        if !is_complete {
             return;
         }
         let revision = view.position.as_ref().unwrap().revision;
-        let held = self.0.range(..=revision).next_back().map(|(_, held)| held.clone());
+        let versions = self
+            .0
+            .range(..=revision)
+            .next_back()
+            .map(|(_, versions)| versions.clone());
         let seen: BTreeMap<String, String> = view
             .records
             .iter()
             .map(|(id, record)| (id.clone(), record.version.clone()))
             .collect();
-        assert_eq!(seen, held.unwrap_or_default(), "at revision {revision}");
+        assert_eq!(seen, versions.unwrap_or_default(), "at revision {revision}");
     }
 }

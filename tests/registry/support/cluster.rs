@@ -1,10 +1,10 @@
-//! Simulates the parts of a cluster that affect lease time: one log, a leader with a lease clock or no leader, a quorum
-//! that acknowledges or doesn't, entries in flight, and two replicas that apply them. Time is simulated, too.
+//! Simulates the parts of a cluster that affect lease time: the log, the leader and its lease clock, quorum
+//! availability, in-flight entries and two replicas. Runs in simulated time.
 //!
-//! The leader does what the real proposer does. It steps the clock every 100 ms, and for each entry after it has
-//! collected the last renewal. It proposes a tick entry when one is due. It proposes nothing if it hasn't heard from a
-//! quorum within the election timeout. At every expiry, the simulation checks that no acknowledged renewal was sent
-//! less than one TTL before.
+//! The leader mirrors the real proposer. It advances the lease clock every 100 ms, and again after collecting the
+//! renewals for an entry. It proposes tick entries when due, and stops proposing if it hasn't heard from a quorum
+//! within the election timeout. On every expiry, the simulation asserts that at least one TTL has passed since the last
+//! acknowledged renewal was sent.
 
 use std::{collections::BTreeMap, collections::VecDeque, time::Duration};
 
@@ -16,9 +16,9 @@ use roster::{
     },
 };
 
-/// The step in which time advances.
+/// The resolution of simulated time.
 pub const QUANTUM: Duration = Duration::from_millis(10);
-/// The time without a quorum after which a leader proposes nothing.
+/// A leader stops proposing if it hasn't heard from a quorum for this long.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(450);
 
 #[derive(Debug)]
@@ -26,13 +26,13 @@ struct Leader {
     name: String,
     clock: LeaseClock,
     ticks: TickSchedule,
-    stepped: Duration,
+    last_step_at: Duration,
 }
 
 struct InFlight {
     proposed: Duration,
     entry: Entry,
-    /// The time at which each renewal of the entry was sent.
+    /// The send time of each renewal in the entry.
     sent: BTreeMap<LeaseId, Duration>,
     commands_sent: Duration,
 }
@@ -55,7 +55,7 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Returns the maximum time from the last renewal until the instance must be gone.
+    /// Returns the upper bound on the time between the last renewal and expiry.
     pub fn allowed(&self) -> Duration {
         let changes = Duration::from_millis(250) * self.renewed.leader_changes;
         self.renewed.ttl.as_duration() + Duration::from_secs(1) + self.renewed.unavailable + changes
@@ -73,7 +73,7 @@ pub struct Cluster {
     leader: Option<Leader>,
     quorum: bool,
     last_ack: Duration,
-    /// The batching window of renewals. An entry with commands doesn't wait for it.
+    /// The batching window for renewals. Entries with commands are proposed immediately.
     pub batching_window: Duration,
     renewals: BTreeMap<LeaseId, Duration>,
     commands: Vec<Command>,
@@ -85,7 +85,7 @@ pub struct Cluster {
     replies: Vec<Result<Outcome, Rejection>>,
     pub entries: usize,
     pub most_removed: usize,
-    /// False if successful renewals and removals add no event.
+    /// True if successful renewals and removals are logged to `events`.
     pub records_renewals: bool,
 }
 
@@ -129,7 +129,7 @@ impl Cluster {
     /// Makes a node the leader of a new term. It commits the entries in flight together with the blank entry of the
     /// term, and then starts its lease clock.
     pub fn elect(&mut self, name: &str) {
-        let carried = self.in_flight.len();
+        let inherited = self.in_flight.len();
         while let Some(entry) = self.in_flight.pop_front() {
             self.apply(entry);
         }
@@ -143,10 +143,10 @@ impl Cluster {
             name: name.to_owned(),
             clock: LeaseClock::begin(base, self.now),
             ticks: TickSchedule::new(),
-            stepped: self.now,
+            last_step_at: self.now,
         });
-        let committed = if carried > 0 {
-            format!(" and commits its predecessor's entries in flight ({carried})")
+        let committed = if inherited > 0 {
+            format!(" and commits its predecessor's entries in flight ({inherited})")
         } else {
             String::new()
         };
@@ -156,7 +156,7 @@ impl Cluster {
         ));
     }
 
-    /// Removes the leader. Its entries in flight are lost, unless enough nodes have received them.
+    /// Crashes the leader. Its in-flight entries are lost unless `in_flight_survives` is set.
     pub fn crash(&mut self, in_flight_survives: bool) {
         let name = self.leader.take().map_or_else(String::new, |leader| leader.name);
         let lost = if in_flight_survives { 0 } else { self.in_flight.len() };
@@ -182,10 +182,10 @@ impl Cluster {
     }
 
     /// Pauses the leader, like SIGSTOP or a frozen VM.
-    pub fn pause(&mut self, span: Duration) {
+    pub fn pause(&mut self, duration: Duration) {
         self.add_event("the leader is paused");
-        self.now += span;
-        self.add_unavailable(span);
+        self.now += duration;
+        self.add_unavailable(duration);
         self.add_event("the leader continues");
     }
 
@@ -207,8 +207,8 @@ impl Cluster {
     }
 
     /// Advances time.
-    pub fn pass(&mut self, span: Duration) {
-        let end = self.now + span;
+    pub fn pass(&mut self, duration: Duration) {
+        let end = self.now + duration;
         while self.now < end {
             self.tick();
         }
@@ -242,9 +242,9 @@ impl Cluster {
         self.leader.as_ref().map(|leader| leader.clock.reading())
     }
 
-    fn add_unavailable(&mut self, span: Duration) {
+    fn add_unavailable(&mut self, duration: Duration) {
         for renewed in self.renewed.values_mut() {
-            renewed.unavailable += span;
+            renewed.unavailable += duration;
         }
     }
 
@@ -271,8 +271,8 @@ impl Cluster {
         let Some(leader) = &mut self.leader else {
             return;
         };
-        if now >= leader.stepped + LeaseClock::STEP_INTERVAL {
-            leader.stepped = now;
+        if now >= leader.last_step_at + LeaseClock::STEP_INTERVAL {
+            leader.last_step_at = now;
             leader.clock.step(now, ack);
         }
         if now > ack + ELECTION_TIMEOUT {
@@ -291,7 +291,7 @@ impl Cluster {
         if self.commands.is_empty() && !waited && !tick_due {
             return;
         }
-        // The stamp must be taken after the last renewal was collected.
+        // Read the lease clock after collecting the renewals, so the timestamp never predates any of them.
         let sent = std::mem::take(&mut self.renewals);
         let commands = std::mem::take(&mut self.commands);
         let stamp = leader.clock.step(now, ack);
@@ -334,7 +334,7 @@ impl Cluster {
         for (id, renewal) in entry.renewals.iter().zip(&applied.renewals) {
             match renewal {
                 RenewalOutcome::Renewed { ttl, .. } => {
-                    self.remember(*id, *ttl, sent[id]);
+                    self.record_renewal(*id, *ttl, sent[id]);
                     if self.records_renewals {
                         self.add_event(&format!("lease {id} is renewed"));
                     }
@@ -347,10 +347,10 @@ impl Cluster {
             match &reply.result {
                 Ok(Outcome::Registered { instance, .. }) => {
                     if let Some((id, ttl)) = instance.lease {
-                        self.remember(id, ttl, commands_sent);
+                        self.record_renewal(id, ttl, commands_sent);
                     }
                 }
-                Ok(Outcome::Granted(lease)) => self.remember(lease.lease_id, lease.ttl, commands_sent),
+                Ok(Outcome::Granted(lease)) => self.record_renewal(lease.lease_id, lease.ttl, commands_sent),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -358,7 +358,7 @@ impl Cluster {
             .extend(applied.replies.into_iter().map(|reply| reply.result));
     }
 
-    fn remember(&mut self, id: LeaseId, ttl: Ttl, sent: Duration) {
+    fn record_renewal(&mut self, id: LeaseId, ttl: Ttl, sent: Duration) {
         let renewed = Renewed {
             sent,
             ttl,

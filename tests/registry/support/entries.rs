@@ -1,4 +1,4 @@
-//! Generates arbitrary entries with few different keys and leases, so that the commands affect each other.
+//! Generates arbitrary entries over a small set of keys and leases, so that commands often collide.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -157,14 +157,15 @@ fn any_settings() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Generates any command, sometimes with an id that other requests have, too.
+/// Generates a request. Ids come from a small pool to exercise deduplication.
 fn any_request() -> impl Strategy<Value = Request> {
     let id = prop::option::of((0_u8..4).prop_map(|number| RequestId([number; 16])));
     (id, 0_u32..3, any_command()).prop_map(|(id, checksum, command)| Request { id, checksum, command })
 }
 
-/// Generates up to `most` entries. Their stamps usually advance, sometimes go back, and rarely jump by a day.
-pub fn any_entries(most: usize) -> impl Strategy<Value = Vec<Entry>> {
+/// Generates fewer than `max_len` entries. Their lease timestamps usually advance, sometimes go backwards, and
+/// occasionally jump ahead by a day.
+pub fn any_entries(max_len: usize) -> impl Strategy<Value = Vec<Entry>> {
     let advance = prop_oneof![
         10 => (0_i64..1_500).boxed(),
         2 => (-2_000_i64..0).boxed(),
@@ -172,7 +173,7 @@ pub fn any_entries(most: usize) -> impl Strategy<Value = Vec<Entry>> {
     ];
     let renewals = prop::collection::btree_set(any_lease(), 0..6);
     let requests = prop::collection::vec(any_request(), 0..5);
-    prop::collection::vec((advance, renewals, requests), 1..most).prop_map(|parts| {
+    prop::collection::vec((advance, renewals, requests), 1..max_len).prop_map(|parts| {
         let mut now_ms = 0_u64;
         let entry = |(advance, renewals, requests): (i64, BTreeSet<LeaseId>, Vec<Request>)| {
             now_ms = now_ms.saturating_add_signed(advance);
@@ -189,7 +190,7 @@ pub fn any_entries(most: usize) -> impl Strategy<Value = Vec<Entry>> {
     })
 }
 
-/// Limits that are low enough for these entries to exceed them.
+/// Returns limits low enough for the generated entries to hit.
 pub fn tight() -> Settings {
     Settings {
         max_instances: 6,

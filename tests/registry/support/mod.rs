@@ -1,4 +1,4 @@
-//! Code that the tests of the state machine and of the lease clock share.
+//! Shared helpers for the state machine and lease clock tests.
 #![allow(unreachable_pub, reason = "the fuzz targets include `naive.rs`, too")]
 
 pub mod cluster;
@@ -27,7 +27,7 @@ pub fn key(text: &str) -> InstanceKey {
     )
 }
 
-/// Returns an instance with this key and few other values.
+/// Returns a minimal instance with the given key.
 pub fn spec(key: InstanceKey) -> InstanceSpec {
     InstanceSpec {
         key,

@@ -1,5 +1,5 @@
-//! A naive model of the state machine: sorted maps without indexes, and a full scan for every question. It is slow, but
-//! its correctness is easy to see.
+//! A reference model of the state machine. It uses sorted maps and full scans instead of indexes, so it is slow but
+//! easy to verify.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -19,8 +19,8 @@ use roster::{
 };
 
 const DAY_NS: u64 = 24 * 60 * 60 * 1_000_000_000;
-/// The lease time for which the outcome of a request is remembered.
-const REMEMBERED_NS: u64 = 65 * 1_000_000_000;
+/// The retention of the deduplication table, in lease time.
+const DEDUP_RETENTION_NS: u64 = 65 * 1_000_000_000;
 
 struct Lease {
     ttl: Ttl,
@@ -36,10 +36,10 @@ pub struct NaiveModel {
     settings: Settings,
     records: BTreeMap<InstanceKey, Arc<Instance>>,
     leases: BTreeMap<LeaseId, Lease>,
-    /// The greatest incarnation that is rejected for each key, and the lease time until which it is rejected.
+    /// The highest fenced incarnation of each key, and the fence's deadline.
     fences: BTreeMap<InstanceKey, (Incarnation, LeaseTime)>,
-    /// The remembered requests with the lease time at which they were applied, oldest first.
-    remembered: Vec<(LeaseTime, Request, CommandReply)>,
+    /// The deduplication table, oldest first. Each request is stored with its apply time and reply.
+    dedup_table: Vec<(LeaseTime, Request, CommandReply)>,
     wall_ms: u64,
     changes: Vec<Change>,
 }
@@ -51,14 +51,14 @@ fn invalid(path: &str) -> Rejection {
     }
 }
 
-/// The lease for a new record: an existing one, a new one of its own, or none.
-enum Under {
+/// The lease to attach a record to: an existing lease, a new dedicated lease, or none.
+enum TargetLease {
     Lease(LeaseId, Ttl),
     New(Ttl),
-    Nothing,
+    Permanent,
 }
 
-/// Gives requests with the same id and checksum the same command, because they are attempts of one call.
+/// Gives all requests that share an id and checksum the same command, as real retries would have.
 pub fn unify_attempts(entries: &mut [Entry]) {
     let mut calls = HashMap::new();
     for request in entries.iter_mut().flat_map(|entry| &mut entry.requests) {
@@ -80,7 +80,7 @@ impl NaiveModel {
             records: BTreeMap::new(),
             leases: BTreeMap::new(),
             fences: BTreeMap::new(),
-            remembered: Vec::new(),
+            dedup_table: Vec::new(),
             wall_ms: 0,
             changes: Vec::new(),
         }
@@ -112,13 +112,13 @@ impl NaiveModel {
         self.wall_ms = entry.wall_ms;
         let renewals = entry.renewals.iter().map(|id| self.renew(*id)).collect();
         let clock = self.clock.0;
-        self.remembered.retain(|(at, ..)| at.0 + REMEMBERED_NS >= clock);
+        self.dedup_table.retain(|(at, ..)| at.0 + DEDUP_RETENTION_NS >= clock);
         let limit = usize::try_from(self.settings.max_remembered_requests).unwrap();
-        let beyond = self.remembered.len().saturating_sub(limit);
-        self.remembered.drain(..beyond);
+        let excess = self.dedup_table.len().saturating_sub(limit);
+        self.dedup_table.drain(..excess);
         let (mut ended, mut removals) = (0, 0);
         while let Some(id) = self.due() {
-            let more = self.held(id).len().max(1);
+            let more = self.attached_keys(id).len().max(1);
             if ended > 0 && removals + more > REMOVALS_PER_ENTRY as usize {
                 break;
             }
@@ -134,13 +134,13 @@ impl NaiveModel {
         }
     }
 
-    fn held(&self, id: LeaseId) -> Vec<InstanceKey> {
-        let held = self.records.values().filter(|record| record.lease_id() == Some(id));
-        held.map(|record| record.key().clone()).collect()
+    fn attached_keys(&self, id: LeaseId) -> Vec<InstanceKey> {
+        let attached = self.records.values().filter(|record| record.lease_id() == Some(id));
+        attached.map(|record| record.key().clone()).collect()
     }
 
     fn renew(&mut self, id: LeaseId) -> RenewalOutcome {
-        let instances = u32::try_from(self.held(id).len()).unwrap();
+        let instances = u32::try_from(self.attached_keys(id).len()).unwrap();
         let Some(lease) = self.leases.get_mut(&id) else {
             return RenewalOutcome::NotFound;
         };
@@ -155,14 +155,14 @@ impl NaiveModel {
     }
 
     fn end(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
-        let keys = self.held(id);
+        let keys = self.attached_keys(id);
         self.leases.remove(&id)?;
         self.revision = self.revision.next();
         for key in &keys {
             let record = self.records.remove(key).unwrap();
-            let life = record.spec.incarnation.0;
-            if life > 0 {
-                self.fence(key, Incarnation(life - 1));
+            let incarnation = record.spec.incarnation.0;
+            if incarnation > 0 {
+                self.fence(key, Incarnation(incarnation - 1));
             }
             self.changes.push(Change {
                 revision: self.revision,
@@ -175,14 +175,14 @@ impl NaiveModel {
     }
 
     fn fenced_through(&self, key: &InstanceKey) -> Option<Incarnation> {
-        let (refused, until) = self.fences.get(key)?;
-        (*until >= self.clock).then_some(*refused)
+        let (fenced, until) = self.fences.get(key)?;
+        (*until >= self.clock).then_some(*fenced)
     }
 
-    fn fence(&mut self, key: &InstanceKey, refused: Incarnation) {
-        let refused = self.fenced_through(key).unwrap_or_default().max(refused);
+    fn fence(&mut self, key: &InstanceKey, fenced: Incarnation) {
+        let fenced = self.fenced_through(key).unwrap_or_default().max(fenced);
         let until = LeaseTime(self.clock.0 + DAY_NS);
-        self.fences.insert(key.clone(), (refused, until));
+        self.fences.insert(key.clone(), (fenced, until));
         while self.fences.len() as u64 > self.settings.max_fences {
             let oldest = self.fences.iter().min_by_key(|(key, (_, until))| (*until, *key));
             let oldest = oldest.map(|(key, _)| key.clone()).unwrap();
@@ -194,7 +194,7 @@ impl NaiveModel {
         let Some(id) = request.id else {
             return self.run(&request.command);
         };
-        let first = self.remembered.iter().find(|(_, first, _)| first.id == Some(id));
+        let first = self.dedup_table.iter().find(|(_, first, _)| first.id == Some(id));
         if let Some((_, first, reply)) = first {
             return if first.checksum == request.checksum {
                 let reply = reply.clone();
@@ -219,7 +219,7 @@ impl NaiveModel {
             };
         }
         let reply = self.run(&request.command);
-        self.remembered.push((self.clock, request.clone(), reply.clone()));
+        self.dedup_table.push((self.clock, request.clone(), reply.clone()));
         reply
     }
 
@@ -262,7 +262,12 @@ impl NaiveModel {
     }
 
     fn change_settings(&mut self, change: &SettingsChange) -> Result<Outcome, Rejection> {
-        let largest = self.leases.keys().map(|id| self.held(*id).len()).max().unwrap_or(0);
+        let largest = self
+            .leases
+            .keys()
+            .map(|id| self.attached_keys(*id).len())
+            .max()
+            .unwrap_or(0);
         let fences = self.fences.values().filter(|(_, until)| *until >= self.clock).count();
         for (field, limit, count) in [
             ("max_instances", change.max_instances, self.records.len()),
@@ -306,26 +311,26 @@ impl NaiveModel {
         Ok(())
     }
 
-    fn resolve_hold(&self, spec: &InstanceSpec, hold: Hold) -> Result<Under, Rejection> {
+    fn resolve_hold(&self, spec: &InstanceSpec, hold: Hold) -> Result<TargetLease, Rejection> {
         match hold {
-            Hold::Permanent => Ok(Under::Nothing),
+            Hold::Permanent => Ok(TargetLease::Permanent),
             Hold::Shared { lease_id } => match self.leases.get(&lease_id) {
                 None => Err(Rejection::LeaseNotFound(lease_id)),
                 Some(lease) if lease.own => Err(invalid("lease_id")),
-                Some(lease) => Ok(Under::Lease(lease_id, lease.ttl)),
+                Some(lease) => Ok(TargetLease::Lease(lease_id, lease.ttl)),
             },
             Hold::Own { ttl } => {
                 let before = self.records.get(&spec.key);
-                let same_life = before.filter(|before| before.spec.incarnation == spec.incarnation);
-                match same_life.and_then(|before| before.lease_id()) {
-                    Some(id) if self.leases[&id].own => Ok(Under::Lease(id, ttl)),
-                    _ => Ok(Under::New(ttl)),
+                let same_incarnation = before.filter(|before| before.spec.incarnation == spec.incarnation);
+                match same_incarnation.and_then(|before| before.lease_id()) {
+                    Some(id) if self.leases[&id].own => Ok(TargetLease::Lease(id, ttl)),
+                    _ => Ok(TargetLease::New(ttl)),
                 }
             }
         }
     }
 
-    fn check_capacity(&self, specs: &[InstanceSpec], under: &Under) -> Result<(), Rejection> {
+    fn check_capacity(&self, specs: &[InstanceSpec], target: &TargetLease) -> Result<(), Rejection> {
         let new = specs
             .iter()
             .filter(|spec| !self.records.contains_key(&spec.key))
@@ -334,8 +339,8 @@ impl NaiveModel {
         if new > 0 && (self.records.len() + new) as u64 > limit {
             return Err(Rejection::TooManyInstances { lease_id: None, limit });
         }
-        match under {
-            Under::New(_) => {
+        match target {
+            TargetLease::New(_) => {
                 let ending = self.records.get(&specs[0].key).and_then(|record| record.lease_id());
                 let ending = ending.is_some_and(|id| self.leases[&id].own);
                 let limit = self.settings.max_leases;
@@ -343,16 +348,16 @@ impl NaiveModel {
                     return Err(Rejection::TooManyLeases { limit });
                 }
             }
-            Under::Lease(id, _) if !self.leases[id].own => {
-                let held = self.held(*id);
-                let joining = specs.iter().filter(|spec| !held.contains(&spec.key)).count();
+            TargetLease::Lease(id, _) if !self.leases[id].own => {
+                let attached_keys = self.attached_keys(*id);
+                let joining = specs.iter().filter(|spec| !attached_keys.contains(&spec.key)).count();
                 let limit = self.settings.max_instances_per_lease;
-                if joining > 0 && (held.len() + joining) as u64 > limit {
+                if joining > 0 && (attached_keys.len() + joining) as u64 > limit {
                     let lease_id = Some(*id);
                     return Err(Rejection::TooManyInstances { lease_id, limit });
                 }
             }
-            Under::Lease(..) | Under::Nothing => {}
+            TargetLease::Lease(..) | TargetLease::Permanent => {}
         }
         Ok(())
     }
@@ -368,15 +373,15 @@ impl NaiveModel {
     }
 
     /// Writes a record with the next revision. The caller increments the revision, unless nothing has changed.
-    fn upsert(&mut self, spec: &InstanceSpec, under: &Under) -> (Arc<Instance>, RegisterEffect) {
-        let lease = match *under {
-            Under::Nothing => None,
-            Under::Lease(id, ttl) => {
+    fn upsert(&mut self, spec: &InstanceSpec, target: &TargetLease) -> (Arc<Instance>, RegisterEffect) {
+        let lease = match *target {
+            TargetLease::Permanent => None,
+            TargetLease::Lease(id, ttl) => {
                 let own = self.leases[&id].own;
                 self.new_lease(id, ttl, own);
                 Some((id, ttl))
             }
-            Under::New(ttl) => {
+            TargetLease::New(ttl) => {
                 let id = self.next_lease();
                 self.new_lease(id, ttl, true);
                 Some((id, ttl))
@@ -419,9 +424,9 @@ impl NaiveModel {
         let spec = &command.instance;
         self.check_incarnation(&spec.key, spec.incarnation)?;
         self.check_expected(&spec.key, command.expected_mod_revision)?;
-        let under = self.resolve_hold(spec, command.hold)?;
-        self.check_capacity(std::slice::from_ref(spec), &under)?;
-        let (instance, how) = self.upsert(spec, &under);
+        let target = self.resolve_hold(spec, command.hold)?;
+        self.check_capacity(std::slice::from_ref(spec), &target)?;
+        let (instance, how) = self.upsert(spec, &target);
         if how != RegisterEffect::Unchanged {
             self.revision = self.revision.next();
         }
@@ -429,14 +434,14 @@ impl NaiveModel {
     }
 
     fn batch(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
-        let under = match command.hold {
+        let target = match command.hold {
             Hold::Own { .. } => return Err(invalid("hold")),
             Hold::Shared { lease_id } => match self.leases.get(&lease_id) {
                 None => return Err(Rejection::LeaseNotFound(lease_id)),
                 Some(lease) if lease.own => return Err(invalid("lease_id")),
-                Some(lease) => Under::Lease(lease_id, lease.ttl),
+                Some(lease) => TargetLease::Lease(lease_id, lease.ttl),
             },
-            Hold::Permanent => Under::Nothing,
+            Hold::Permanent => TargetLease::Permanent,
         };
         let mut specs = BTreeMap::new();
         for (n, spec) in command.instances.iter().enumerate() {
@@ -447,13 +452,13 @@ impl NaiveModel {
         for spec in &command.instances {
             self.check_incarnation(&spec.key, spec.incarnation)?;
         }
-        self.check_capacity(&command.instances, &under)?;
-        if let Under::Lease(id, ttl) = under {
+        self.check_capacity(&command.instances, &target)?;
+        if let TargetLease::Lease(id, ttl) = target {
             self.new_lease(id, ttl, false);
         }
         let mut changed = false;
         for spec in specs.values() {
-            changed |= self.upsert(spec, &under).1 != RegisterEffect::Unchanged;
+            changed |= self.upsert(spec, &target).1 != RegisterEffect::Unchanged;
         }
         if changed {
             self.revision = self.revision.next();
@@ -496,7 +501,7 @@ impl NaiveModel {
                 changed: false,
             });
         }
-        // Here, only records with many long metadata values can reach the limit of 64 KiB.
+        // A size estimate is enough: test records only reach the 64 KiB limit through large metadata values.
         let bytes: usize = spec.metadata.iter().map(|(k, v)| k.len() + v.len() + 8).sum();
         if spec.tags.len() > TAGS_MAX {
             return Err(invalid("add_tags"));
@@ -518,7 +523,7 @@ impl NaiveModel {
         let Some(record) = self.records.get(key).cloned() else {
             let raises = self
                 .fenced_through(key)
-                .is_some_and(|refused| refused < command.incarnation);
+                .is_some_and(|fenced| fenced < command.incarnation);
             if raises && command.lease_id.is_none() {
                 self.fence(key, command.incarnation);
             }
@@ -533,9 +538,9 @@ impl NaiveModel {
         self.check_expected(key, command.expected_mod_revision)?;
         self.revision = self.revision.next();
         self.records.remove(key);
-        let life = record.spec.incarnation.max(command.incarnation);
-        if life.0 > 0 {
-            self.fence(key, life);
+        let incarnation = record.spec.incarnation.max(command.incarnation);
+        if incarnation.0 > 0 {
+            self.fence(key, incarnation);
         }
         self.changes.push(Change {
             revision: self.revision,
@@ -564,7 +569,7 @@ impl NaiveModel {
                     return Err(Rejection::LeaseExists { lease_id: id, ttl });
                 }
                 self.new_lease(id, ttl, false);
-                return Ok(info(id, u32::try_from(self.held(id).len()).unwrap()));
+                return Ok(info(id, u32::try_from(self.attached_keys(id).len()).unwrap()));
             }
         }
         let limit = self.settings.max_leases;

@@ -248,8 +248,8 @@ async fn watcher_that_polls_during_delivery_is_woken() {
         }
     });
     for n in 0..BATCHES {
-        // The watcher polls while the batch is being delivered, and then waits only for the hub. The next batch follows
-        // only after the watcher has received this one, so one lost wake-up stops the test.
+        // Race a poll against the delivery of the batch. After that poll, only the hub can wake the watcher. We don't
+        // publish again until the batch is received, so a single lost wake-up makes the test time out.
         let poll_tx = Arc::clone(&poll_tx);
         world = tokio::task::spawn_blocking(move || {
             poll_tx.notify_one();

@@ -34,27 +34,27 @@ fn publish(world: &mut World, watches: &mut [Watch]) -> Duration {
 fn publishing_to_ten_thousand_watchers_is_fast() {
     let mut world = World::new(limits());
     let mut watches = open(&world, WATCHERS, |_| "web".to_owned());
-    let each = publish(&mut world, &mut watches);
+    let average = publish(&mut world, &mut watches);
     println!(
         "{} ns per publication, {} ns per watcher",
-        each.as_nanos(),
-        each.as_nanos() / WATCHERS as u128
+        average.as_nanos(),
+        average.as_nanos() / WATCHERS as u128
     );
-    // An unoptimised build takes about 2.5 ms on an idle machine. This only guards against a higher complexity.
-    assert!(each < Duration::from_millis(200), "{each:?}");
+    // Takes about 2.5 ms in a debug build. The bound is loose and only catches algorithmic regressions.
+    assert!(average < Duration::from_millis(200), "{average:?}");
 }
 
 #[test]
 fn watchers_of_other_services_do_not_slow_publishing() {
     let mut world = World::new(limits());
     let watches = open(&world, WATCHERS, |n| format!("other-{n}"));
-    let each = publish(&mut world, &mut []);
+    let average = publish(&mut world, &mut []);
     println!(
         "{} ns per publication with {} watchers of other services",
-        each.as_nanos(),
+        average.as_nanos(),
         watches.len()
     );
-    assert!(each < Duration::from_millis(5), "{each:?}");
+    assert!(average < Duration::from_millis(5), "{average:?}");
     assert_eq!(world.hub.stats().queued_bytes, 0);
 }
 

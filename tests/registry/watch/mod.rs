@@ -1,5 +1,5 @@
-//! Tests of the watch hub with a real registry. Whatever is published, resumed, compacted or replaced, the view of each
-//! watcher must equal the selected part of the registry at the watcher's position.
+//! Tests the watch hub against a real registry. A watcher's view must always equal the instances that its selector
+//! matched at its revision, across resumes, compactions and snapshot installs.
 
 #![allow(clippy::print_stdout, reason = "the tests print seeds and timings")]
 

@@ -1,4 +1,4 @@
-//! Property tests with random events in any order, and with limits that are low enough to be reached.
+//! Property tests that run random event sequences against a hub with very low limits.
 
 use proptest::{collection::vec, prelude::*};
 use roster::{
@@ -12,7 +12,7 @@ use super::world::{
     ttl,
 };
 
-/// A random event. Its numbers select among the keys, selectors and watchers that exist.
+/// A random event. Keys, selectors and watchers are referenced by index.
 #[derive(Clone, Debug)]
 enum Event {
     /// An entry is applied and published.

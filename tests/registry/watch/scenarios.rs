@@ -12,7 +12,7 @@ use super::world::{
     spec, ttl, wait_revision,
 };
 
-/// Returns a registry in which revisions 1 to `n` each registered another instance of `web`.
+/// Returns a world with `n` instances of `web`, registered at revisions 1 to `n`.
 fn with_instances(limits: HubLimits, n: u64) -> World {
     let mut world = World::new(limits);
     for i in 1..=n {
@@ -260,7 +260,7 @@ fn compaction_after_snapshot_sends_difference() {
     let mut world = with_instances(tight(3, 2), 5);
     let mut watcher = world.open(all(), Start::Snapshot).unwrap();
     assert_eq!(watcher.poll(), Outcome::Snapshot(None));
-    // The whole history is replaced during each delivery. However often that happens, the watcher isn't reset.
+    // Each round compacts the history past the watcher's revision. The watcher must get a diff, never a reset.
     for round in 0..5 {
         for i in 0..10 {
             world.apply(0, vec![put("web", &format!("i{i}"), &format!("z{round}"))]);
@@ -301,7 +301,7 @@ fn installed_snapshot_is_delivered_as_one_step() {
     world.install();
 
     assert_eq!(some.drain(), [step(13)]);
-    // This watcher's queue is too small for the difference. The watcher still isn't reset, because it wasn't slow.
+    // The diff overflows the queue of `every`. That must not cause a reset, since the watcher was keeping up.
     assert_eq!(every.watch_position(), Revision(6));
     assert_eq!(every.drain(), [step(13)]);
     assert_eq!(other.drain(), []);

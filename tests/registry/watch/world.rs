@@ -17,7 +17,7 @@ use roster::{
 /// All instances of a registry or of a watcher's view.
 pub(crate) type Instances = BTreeMap<InstanceKey, Arc<Instance>>;
 
-/// The expected instances at each revision that changed one.
+/// The expected set of instances at every revision where it changed.
 #[derive(Debug, Default)]
 pub(crate) struct ExpectedStates {
     at: BTreeMap<Revision, Arc<Instances>>,
@@ -135,12 +135,12 @@ pub(crate) struct Observer {
     watch: Watch,
     expected: Arc<Mutex<ExpectedStates>>,
     pub(crate) view: Instances,
-    /// The revision that the last delivery led to.
+    /// The revision of the last delivery.
     pub(crate) position: Revision,
-    /// Whether the watcher has a view. If the watch starts with a snapshot, it has none before that arrives.
+    /// False until the initial snapshot arrives, if the watch starts with one.
     has_view: bool,
-    /// Whether the last delivery was a snapshot and the watcher hasn't caught up since then. Until it has, no other
-    /// snapshot may follow.
+    /// True if the last delivery was a snapshot and the watcher hasn't caught up yet. The hub must not send a second
+    /// snapshot in this state.
     after_snapshot: bool,
 }
 
@@ -149,7 +149,7 @@ pub(crate) struct Observer {
 pub(crate) enum Outcome {
     Pending,
     Snapshot(Option<ResetReason>),
-    /// Changes that led to this revision.
+    /// A watch step that advanced the view to this revision.
     Step(Revision),
 }
 
@@ -165,7 +165,7 @@ impl Observer {
         let watch = hub.watch(selector, start)?;
         let position = watch.position();
         let (view, has_view) = match start {
-            // A client that starts now has listed the instances before. Here the test does it.
+            // A real client would list the instances first. Seed the view from the expected state instead.
             Start::Now => (expected.lock().unwrap().selected(watch.selector(), position), true),
             Start::After(_) => (view, true),
             Start::Snapshot | Start::OtherCluster => (view, false),
@@ -180,7 +180,7 @@ impl Observer {
         })
     }
 
-    /// Returns the position of the watch, after checking that the view is complete through it.
+    /// Returns the watch's resume position, after checking that the view matches the registry at that revision.
     pub(crate) fn watch_position(&self) -> Revision {
         let position = self.watch.position();
         assert!(position >= self.position, "the position went back");
