@@ -1,4 +1,4 @@
-//! Errors of the API: their reasons, gRPC codes and details.
+//! API errors: reasons, gRPC codes and details.
 //!
 //! ```text
 //! google.rpc.Status { code, message, details }
@@ -28,7 +28,7 @@ use crate::time::duration_from_proto;
 
 /// The `ErrorInfo.domain` of Roster's errors.
 pub const DOMAIN: &str = "roster";
-/// The maximum length of a message, which is sent in a trailer. Longer messages are truncated.
+/// Error messages are truncated to this length, because they are sent in an HTTP/2 trailer.
 const MESSAGE_MAX_BYTES: usize = 1 << 10;
 const OUTCOME_KEY: &str = "outcome";
 const LEADER_KEY: &str = "leader";
@@ -65,8 +65,8 @@ macro_rules! reasons {
                 ms.map(Duration::from_millis)
             }
 
-            /// Returns true if the state machine rejected the write. Unlike other errors, this result covers every
-            /// attempt of the write.
+            /// Returns true if the state machine rejected the write. Unlike other errors, a rejection means that no
+            /// earlier attempt of the write was applied either (within the deduplication window).
             #[must_use]
             pub fn is_rejection(self) -> bool {
                 match self { $(Self::$reason => $is_rejection,)* }
@@ -144,7 +144,7 @@ impl Reason {
 /// The effect of a failed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum WriteOutcome {
-    /// This attempt had no effect and will have none.
+    /// This attempt had no effect and never will.
     NotApplied,
     /// The write may have taken effect, or may still do so.
     Unknown,
@@ -277,7 +277,7 @@ impl ApiError {
     }
 }
 
-/// Decodes the retry delay and ignores a negative one, which tonic-types would turn into zero.
+/// Decodes the retry delay by hand, because tonic-types would turn a negative delay into zero instead of ignoring it.
 fn retry_delay(status: &pb::Status) -> Option<Duration> {
     let detail = status.details.iter().find(|any| any.type_url == RetryInfo::TYPE_URL)?;
     duration_from_proto(pb::RetryInfo::decode(detail.value.as_slice()).ok()?.retry_delay?)
@@ -287,7 +287,7 @@ fn retry_delay(status: &pb::Status) -> Option<Duration> {
 mod tests {
     use super::*;
 
-    /// The expected reasons of each gRPC code.
+    /// The expected reasons for each gRPC code.
     const REASONS_BY_CODE: &[(Code, &[&str])] = &[
         (
             Code::Unavailable,

@@ -13,9 +13,9 @@ pub const RECORD_MAX_BYTES: usize = 64 << 10;
 pub const NAME_MAX_BYTES: usize = 253;
 /// The maximum length of a host name or IP address.
 pub const ADDRESS_MAX_BYTES: usize = 253;
-/// The maximum number of ports of an instance.
+/// The maximum number of ports per instance.
 pub const PORTS_MAX: usize = 16;
-/// The maximum length of a port's name, and of its protocol.
+/// The maximum length of a port name or protocol.
 pub const PORT_NAME_MAX_BYTES: usize = 64;
 /// The maximum weight of an instance.
 pub const WEIGHT_MAX: u32 = 65_535;
@@ -23,11 +23,11 @@ pub const WEIGHT_MAX: u32 = 65_535;
 pub const WEIGHT_DEFAULT: u32 = 100;
 /// The maximum length of a region, a zone or a version.
 pub const LABEL_MAX_BYTES: usize = 253;
-/// The maximum number of tags of an instance.
+/// The maximum number of tags per instance.
 pub const TAGS_MAX: usize = 64;
 /// The maximum length of a tag.
 pub const TAG_MAX_BYTES: usize = 64;
-/// The maximum number of metadata entries of an instance.
+/// The maximum number of metadata entries per instance.
 pub const METADATA_MAX: usize = 64;
 /// The maximum length of a metadata key.
 pub const METADATA_KEY_MAX_BYTES: usize = 64;
@@ -39,7 +39,7 @@ pub const TTL_MIN_MS: u64 = 1_000;
 pub const TTL_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The default TTL of a lease.
 pub const TTL_DEFAULT_MS: u32 = 15_000;
-/// The maximum number of nodes that bootstrap a cluster.
+/// The maximum number of members in a new cluster.
 pub const INITIAL_MEMBERS_MAX: usize = 9;
 /// The maximum number of instances in a `BatchRegister` request.
 pub const BATCH_MAX: usize = 1_000;
@@ -55,7 +55,8 @@ pub const LEASES_MAX: u64 = 1_000_000;
 pub const LEASES_MAX_RANGE: RangeInclusive<i64> = 1..=10_000_000;
 /// The default limit on the number of instances per lease (a replicated setting).
 pub const INSTANCES_PER_LEASE_MAX: u64 = 10_000;
-/// The valid range of `max_instances_per_lease`. Expiry or revocation removes all instances of a lease in one revision.
+/// The valid range of `max_instances_per_lease`. It is capped because expiry or revocation removes all instances of a
+/// lease in one revision.
 pub const INSTANCES_PER_LEASE_MAX_RANGE: RangeInclusive<i64> = 1..=100_000;
 /// The default limit on the number of fences (a replicated setting). A fence is a tombstone that rejects old
 /// incarnations of a removed instance.
@@ -66,8 +67,8 @@ pub const FENCES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
 /// The default limit on request ids kept for deduplication (a replicated setting).
 pub const REMEMBERED_REQUESTS_MAX: u64 = 250_000;
-/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s. The minimum is
-/// enough for 1,000 writes per second.
+/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s, and the minimum
+/// guarantees this at up to 1,000 writes per second.
 pub const REMEMBERED_REQUESTS_MAX_RANGE: RangeInclusive<i64> = 10_000..=1_000_000;
 /// The default number of instances per page.
 pub const PAGE_DEFAULT: usize = 500;

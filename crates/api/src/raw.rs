@@ -1,8 +1,8 @@
 //! Variants of the hot-path responses that carry records, headers and positions as pre-encoded bytes.
 //!
-//! Each record is encoded only once and then sent to all readers. On the wire, a `bytes` field is the same as the
-//! message that was encoded into it. So receivers can decode each type as the message with the same name in
-//! `roster.v1`. A test verifies that the field numbers match `proto/roster/v1`.
+//! Each record is encoded only once and then sent to all readers. On the wire, a `bytes` field is indistinguishable
+//! from an embedded message, so receivers can decode each type as the message with the same name in `roster.v1`. A test
+//! verifies that the field numbers match `proto/roster/v1`.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::{

@@ -1,4 +1,4 @@
-//! The [`Client`], its options, and the retry loop of unary calls.
+//! The [`Client`], its options, and the retry loop for unary calls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,21 +15,21 @@ use crate::{
 /// Extra time to wait past an attempt's deadline. This is only a backstop, because tonic enforces the deadline.
 const GRACE_PERIOD: Duration = Duration::from_millis(50);
 
-/// The options of a client.
+/// Client configuration.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The timeout for a call, including all its attempts.
     pub timeout: Duration,
-    /// The timeout while nodes report that they have no leader or no quorum. It is longer than an election, but short
-    /// enough to report a real outage promptly.
+    /// The time limit for retries while nodes report that they have no leader or no quorum. The default is long enough
+    /// to ride out an election, but short enough to report a real outage promptly.
     pub unavailable_timeout: Duration,
-    /// The timeout while all nodes are unreachable.
+    /// The time limit for retries while all nodes are unreachable.
     pub unreachable_timeout: Duration,
     /// The timeout for opening one connection.
     pub connect_timeout: Duration,
     /// If true, starts at a random node instead of the first, to balance clients across the cluster.
     pub spread: bool,
-    /// Opens the connections.
+    /// The connector used to dial nodes.
     pub connector: Connector,
     /// The clock for lease deadlines.
     pub clock: Clock,
@@ -61,12 +61,13 @@ pub(crate) struct TimedResponse<R> {
     pub(crate) is_retry: bool,
 }
 
-/// A client of one cluster. Clones are cheap, and share the connections and the current node.
+/// A client for a Roster cluster. Clones are cheap, and share the connections and the current node.
 ///
 /// Calls need a tokio runtime. Dropping a call's future cancels the call; the outcome of a write is then unknown.
 ///
-/// Every write gets a `request_id` unless it has one, so retries are safe. If a write fails, [`Error::outcome`] says
-/// whether it may have been applied. `proto/roster/v1/roster.proto` lists the error reasons of each call.
+/// Every write gets a `request_id` unless the caller sets one, so retries are safe. If a write fails,
+/// [`Error::outcome`] says whether it may have been applied. `proto/roster/v1/roster.proto` lists the error reasons of
+/// each call.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) nodes: Arc<Nodes>,
@@ -124,7 +125,8 @@ impl Client {
         message: Q,
         send: impl Fn(Channel, Request<Q>) -> F,
     ) -> Result<TimedResponse<R>, Error> {
-        // Use the client's clock: the `request_id` expires in the cluster even while this machine is suspended.
+        // Measure the deadline on `Options::clock`, which by default keeps running during suspend. The cluster expires
+        // the `request_id` whether or not this machine is awake.
         let retry_deadline = self.now().after(WRITE_RETRY_MAX);
         let mut attempts = Attempts::new(kind, &self.options, self.nodes.count(), Instant::now());
         loop {

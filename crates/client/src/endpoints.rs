@@ -8,14 +8,14 @@ use std::{fmt, net::Ipv6Addr, str::FromStr, time::Duration};
 
 use tonic::transport;
 
-/// The endpoints of a cluster on this machine, used if none are given.
+/// The default endpoints: a three-node cluster on localhost.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7400,7401,7402";
 const DEFAULT_PORT: &str = "7400";
 /// The maximum number of endpoints. A cluster has few nodes, but a list may contain old and new addresses of each.
 const ENDPOINTS_MAX: usize = 64;
 /// The interval between HTTP/2 pings. Without pings, a stream would wait forever on a dead connection.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// The timeout of a ping. It is longer than the usual stalls of a busy machine.
+/// The ping timeout, long enough to tolerate brief stalls on a busy machine.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An invalid endpoint, or an invalid list of endpoints.
@@ -64,8 +64,7 @@ impl Endpoint {
         self.port
     }
 
-    /// Returns the transport settings with which clients connect to this endpoint. Fails if the host is invalid in a
-    /// URI.
+    /// Returns the transport settings for connecting to this endpoint. Fails if the host is invalid in a URI.
     pub fn transport(&self, connect_timeout: Duration) -> Result<transport::Endpoint, transport::Error> {
         Ok(transport::Endpoint::from_shared(format!("http://{self}"))?
             .connect_timeout(connect_timeout)
@@ -98,7 +97,7 @@ impl Endpoint {
     }
 }
 
-/// A variant of [`EndpointError`] that takes the invalid text.
+/// A constructor that builds an [`EndpointError`] from the invalid input.
 type ErrorVariant = fn(String) -> EndpointError;
 
 /// Splits `HOST[:PORT]` and validates the host.

@@ -1,4 +1,4 @@
-//! The error of a call, and its classification for retries.
+//! Client errors and their classification as retryable or permanent.
 
 use std::{error::Error as StdError, fmt, iter, time::Duration};
 
@@ -15,7 +15,7 @@ pub struct Error {
     pub endpoint: String,
     /// The cause of the failure.
     pub kind: ErrorKind,
-    /// The outcome of a write, unless `kind` is `Api`, which has a field for it.
+    /// The outcome of a failed write. `ErrorKind::Api` errors store it in their `ApiError` instead.
     outcome: Option<WriteOutcome>,
 }
 
@@ -34,7 +34,7 @@ pub enum ErrorKind {
     Timeout(Duration),
     /// The response is missing the named part, in violation of the API contract.
     Incomplete(&'static str),
-    /// Reading a whole list failed this many times because the page token expired.
+    /// A paginated list was abandoned after its page token expired this many times.
     PagesExpired(u32),
 }
 
@@ -62,7 +62,7 @@ impl ErrorKind {
         if let Some(detail) = ApiError::from_status(status) {
             return Self::Api(Box::new(detail));
         }
-        // Local errors have a source. A status from the server has none.
+        // Only errors that tonic generates locally have a `source`; a status sent by the server doesn't.
         let sources = || iter::successors(status.source(), |&error| error.source());
         match sources().last() {
             Some(_) if sources().any(<dyn StdError>::is::<TimeoutExpired>) => Self::Timeout(elapsed),
@@ -75,7 +75,7 @@ impl ErrorKind {
 }
 
 impl Error {
-    /// Creates the error of a call to `endpoint`.
+    /// Creates an error for a failed call to `endpoint`.
     #[must_use]
     pub fn new(endpoint: impl fmt::Display, kind: ErrorKind) -> Self {
         Self {
@@ -144,7 +144,7 @@ impl Error {
     /// Returns true if the request can never succeed, so that a registration or a watch must give up.
     pub(crate) fn is_permanent(&self) -> bool {
         match self.code() {
-            // The format becomes active once all nodes are upgraded.
+            // `FORMAT_NOT_ACTIVE` is transient: it clears once all nodes are upgraded.
             Code::FailedPrecondition => self.reason() != Some(Reason::FormatNotActive),
             Code::InvalidArgument | Code::OutOfRange => true,
             _ => self.is_method_denied() || matches!(self.kind, ErrorKind::Incomplete(_)),
@@ -159,7 +159,7 @@ impl Error {
         )
     }
 
-    /// Returns true if this attempt of a write certainly wasn't applied.
+    /// Returns true if this write attempt definitely wasn't applied.
     pub(crate) fn is_not_applied(&self) -> bool {
         match &self.kind {
             ErrorKind::Unreachable(_) => true,

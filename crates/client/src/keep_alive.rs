@@ -22,7 +22,7 @@ use crate::{
     nodes::{Node, next_message, stream_closed},
 };
 
-/// The longest time that a node takes to respond to a renewal, possibly with `UNCONFIRMED`. Capped at TTL / 4.
+/// The upper bound on the time a node takes to respond to a renewal, possibly with `UNCONFIRMED`. Capped at TTL / 4.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The allowance for network delay. Capped at TTL / 10.
 const NETWORK_DELAY: Duration = Duration::from_millis(250);
@@ -30,7 +30,7 @@ const NETWORK_DELAY: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The capacity of a stream's request queue.
 const REQUEST_QUEUE_MAX: usize = 2;
-/// The maximum number of unread events. Further ones are dropped, because renewals must not wait for the application.
+/// The maximum number of unread events. Further events are dropped, because renewals must not wait for the application.
 const EVENTS_MAX: usize = 64;
 /// The client considers a lease lost `MARGIN` plus 1 % of the TTL before it can expire. The 1 % covers clock drift, and
 /// `MARGIN` covers the delay in notifying the application.
@@ -73,7 +73,7 @@ struct Stream {
 }
 
 impl Stream {
-    /// Opens a stream with its first renewal, and returns the response to that renewal.
+    /// Opens a stream, sends the first renewal and waits for its response.
     async fn open(channel: Channel, request: v1::RenewRequest) -> Result<(Self, v1::RenewResponse), Status> {
         let seq = request.seq;
         let (requests, rx) = mpsc::channel(REQUEST_QUEUE_MAX);
@@ -154,7 +154,7 @@ impl LeaseRenewer {
             let held_until = self.held_until();
             emit(KeepAliveEvent::Renewed { response, held_until });
             request.seq += 1;
-            // Keep reading until the next renewal, to fail over as soon as the stream breaks.
+            // Poll the stream between renewals, so that a broken stream triggers failover immediately.
             if let Ok(Err(status)) = tokio::time::timeout(self.time_until_due(), stream.receive(request.seq)).await {
                 return Err(node.error(ErrorKind::from_status(&status, Duration::ZERO)));
             }
@@ -207,7 +207,7 @@ fn stops_renewals(error: &Error) -> bool {
     error.is_method_denied() || (error.reason().is_some() && !error.is_retryable())
 }
 
-/// An event of a lease that is kept alive.
+/// An event reported by [`KeepAlive`].
 #[derive(Clone, Debug)]
 pub enum KeepAliveEvent {
     /// A renewal was acknowledged.
@@ -217,7 +217,7 @@ pub enum KeepAliveEvent {
         /// The deadline before which the lease is guaranteed not to expire, even without further renewals.
         held_until: Moment,
     },
-    /// A node failed to renew the lease, and the next one is tried.
+    /// A node failed to renew the lease. The client fails over to the next node.
     NodeFailed(Error),
     /// No renewal was acknowledged in time, so the lease may have expired. Renewals continue, because leases don't
     /// expire while there is no quorum.
@@ -252,8 +252,8 @@ impl KeepAlive {
         Self { events, _task: task }
     }
 
-    /// Waits for the next event, and returns `None` after the last one. Events that the application doesn't read in
-    /// time are dropped, while renewals continue.
+    /// Waits for the next event, and returns `None` after the last one. If the application falls behind, events are
+    /// dropped but renewals continue.
     pub async fn next(&mut self) -> Option<KeepAliveEvent> {
         self.events.recv().await
     }

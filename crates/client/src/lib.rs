@@ -1,8 +1,8 @@
-//! The client library, with which applications register, find and watch instances.
+//! The client library for registering, discovering and watching instances.
 //!
-//! * [`Client`]: one method for each call of the API. If a node can't be reached or has no leader or quorum, the call
-//!   is retried at the next one until its deadline. Each write has a `request_id`, so it takes effect at most once,
-//!   however often it is sent.
+//! * [`Client`]: one method per RPC. If a node can't be reached or has no leader or quorum, the call is retried on the
+//!   next node until its deadline. Each write has a `request_id`, so it takes effect at most once, even if it is
+//!   retried.
 //! * [`Registration`]: keeps one instance registered in the background. It renews the lease, re-registers if it is
 //!   lost, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.

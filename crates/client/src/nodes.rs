@@ -1,4 +1,4 @@
-//! The client's connections, one per node, and the selection of the node to call.
+//! Per-node connections and round-robin failover.
 
 use std::{
     sync::{

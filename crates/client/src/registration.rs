@@ -37,7 +37,7 @@ use crate::{
 
 /// The maximum backoff between attempts to register.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// The TTL of a registration that specifies none.
+/// The default TTL for a registration.
 pub const DEFAULT_TTL: Duration = Duration::from_millis(TTL_DEFAULT_MS as u64);
 
 /// The state of a registration.
@@ -123,7 +123,7 @@ impl Registration {
                     last_error: Some(error),
                 } => {
                     let error = Error::clone(&error);
-                    // The write may have been applied nevertheless. If so, `close` deregisters the instance.
+                    // The Register may have been applied despite the error, so clean up with `close`.
                     if let Err(error) = registration.close().await {
                         tracing::debug!(error = %error, "cannot deregister after a failed registration");
                     }
@@ -146,19 +146,20 @@ impl Registration {
     pub fn state(&self) -> RegistrationState {
         let state = self.state_rx.borrow().clone();
         match state {
-            // After the process was paused, the background task may not have noticed yet that the lease is lost.
+            // If the process was paused, the background task may not have noticed yet that the lease is lost.
             RegistrationState::Held { held_until, .. } if held_until.has_passed() => RegistrationState::Lost,
             state => state,
         }
     }
 
-    /// Returns true if the instance is certainly registered at this moment.
+    /// Returns true if the instance is known to be registered right now.
     #[must_use]
     pub fn is_held(&self) -> bool {
         matches!(self.state(), RegistrationState::Held { .. })
     }
 
-    /// Waits for the state to change, and returns the new state. Never returns after the terminal state.
+    /// Waits for the state to change, and returns the new state. Once the terminal state has been returned, further
+    /// calls never complete.
     pub async fn changed(&mut self) -> RegistrationState {
         if self.state_rx.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -179,11 +180,12 @@ impl Registration {
         });
     }
 
-    /// Deregisters the instance and stops the background task. Sends no request if the instance was certainly never
+    /// Deregisters the instance and stops the background task. Sends no request if the instance was definitely never
     /// registered.
     ///
     /// # Errors
-    /// Returns an error if no node deregistered the instance in time. Its lease then expires.
+    /// Returns an error if no node deregistered the instance in time. The instance then remains until its lease
+    /// expires.
     pub async fn close(self) -> Result<v1::DeregisterResponse, Error> {
         self.shutdown.cancel();
         // The task is only cancelled when the runtime shuts down.
@@ -204,8 +206,8 @@ struct RegistrationTask {
     state: watch::Sender<RegistrationState>,
     /// True if any Register so far may have taken effect.
     maybe_registered: bool,
-    /// A Register whose outcome is unknown. It is retried, with its `request_id`, until a node responds. Otherwise a
-    /// late attempt could undo a later Register.
+    /// A Register whose outcome is unknown. It is retried, with the same `request_id`, until a node responds. Otherwise
+    /// a delayed attempt could overwrite a newer Register.
     pending_request: Option<v1::RegisterRequest>,
 }
 
@@ -307,7 +309,7 @@ impl RegistrationTask {
             let response = Arc::clone(&response);
             self.state.send_if_modified(|state| {
                 *state = RegistrationState::Held { response, held_until };
-                // Later renewals update the result of `state()`, but don't wake up callers of `changed()`.
+                // Only the first update wakes `changed()`. Later renewals extend `held_until` silently.
                 std::mem::take(&mut is_first)
             });
         };

@@ -14,19 +14,19 @@ const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// The maximum delay that an overloaded node can request.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
-/// The timeout of one attempt. A node that never responds, because it is stopped or behind a firewall that drops
-/// packets, must not use up the whole deadline.
+/// The per-attempt timeout. A node that never responds, because it is stopped or behind a firewall that drops packets,
+/// must not use up the whole deadline.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// The time limit for retries of a write. The cluster recognizes a `request_id` for 60 s.
+/// The time limit for retrying a write. It must stay below the cluster's 60 s deduplication window.
 pub(crate) const WRITE_RETRY_MAX: Duration = Duration::from_secs(50);
 /// The minimum retention of a `request_id` in the deduplication table. After that, newer ids may evict it.
 const DEDUPLICATION_WINDOW_MIN: Duration = Duration::from_secs(10);
 /// The minimum time for an attempt. If less is left, the call fails without another attempt.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
-/// The maximum number of attempts of one call. Normally the deadline passes long before.
+/// The maximum number of attempts per call. This is a backstop; the deadline normally expires first.
 const ATTEMPTS_MAX: usize = 1_000;
 
-/// The kind of a call. Calls of both kinds can be retried, because writes have a `request_id`.
+/// Distinguishes reads from writes. Both are safe to retry, because writes carry a `request_id`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallKind {
     Read,
@@ -76,7 +76,7 @@ pub(crate) struct Attempts<'a> {
     options: &'a Options,
     started_at: Instant,
     backoff: Backoff,
-    /// True if no attempt so far could connect.
+    /// True if every attempt so far has failed to connect.
     only_unreachable: bool,
     /// True if the last attempt failed because the cluster was unavailable, not because a node was slow.
     last_unavailable: bool,
@@ -143,7 +143,8 @@ impl<'a> Attempts<'a> {
         } else {
             self.options.timeout
         };
-        // An attempt without enough time would only make the outcome of a write unknown.
+        // Give up if too little time is left. Another attempt would probably time out, which would turn a definite
+        // write failure into an unknown outcome.
         if delay + ATTEMPT_TIMEOUT_MIN > self.remaining(timeout, now) {
             let no_response = matches!(error.kind, ErrorKind::Unreachable(_) | ErrorKind::Timeout(_));
             let last_api_error = self.last_api_error.take().filter(|_| no_response);
@@ -156,7 +157,8 @@ impl<'a> Attempts<'a> {
     }
 
     /// Adds a write's outcome to the error. The outcome is unknown if any attempt may have been applied, unless the
-    /// state machine rejected the write: a rejection covers all attempts within the deduplication window.
+    /// state machine rejected the write: within the deduplication window, a rejection proves that no attempt was
+    /// applied.
     pub(crate) fn final_error(&self, error: Error, now: Instant) -> Error {
         let covers_all_attempts = error.is_rejection() && now - self.started_at <= DEDUPLICATION_WINDOW_MIN;
         match self.kind {
@@ -195,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_occur_only_between_rounds() {
+    fn backoff_applies_only_between_rounds() {
         let (mut attempts, now) = attempts(CallKind::Read);
         for failure in 1..=6 {
             let Ok(delay) = attempts.on_failure(api_error(Reason::NoLeader, None), now) else {

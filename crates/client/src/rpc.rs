@@ -14,9 +14,9 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_client::H
 
 use crate::{Client, Error, ErrorKind, client::TimedResponse, request_id, retry::CallKind};
 
-/// The maximum number of attempts to read a list whose page tokens expire.
+/// The maximum number of attempts to read a full list. An expired page token restarts the list.
 const LIST_ATTEMPTS_MAX: u32 = 5;
-/// The maximum number of pages of one list. No cluster has enough instances to reach it.
+/// A safety limit on the number of pages per list, far above what a real cluster returns.
 const PAGES_MAX: usize = 100_000;
 /// The maximum backoff before unconfirmed renewals are retried.
 const RENEW_BACKOFF_MAX: Duration = Duration::from_millis(400);
@@ -63,8 +63,8 @@ macro_rules! unary_methods {
 unary_methods! {
     /// Registers an instance.
     ///
-    /// After retries, the response describes the first attempt that was applied. If they took longer than the TTL, the
-    /// instance may already have expired. [`Registration`](crate::Registration) handles this case.
+    /// After retries, the response describes the first attempt that was applied. If the retries took longer than the
+    /// TTL, the instance may already have expired. [`Registration`](crate::Registration) handles this case.
     fn register(RegisterRequest) -> RegisterResponse = write_rpc(RegistryClient::register);
     /// Atomically registers up to 1,000 instances, which share one lease or are permanent.
     fn batch_register(BatchRegisterRequest) -> BatchRegisterResponse = write_rpc(RegistryClient::batch_register);

@@ -1,4 +1,4 @@
-//! The selected instances of a watch, as of one position.
+//! A local copy of the instances that match a watch's selector.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -43,13 +43,13 @@ impl View {
         self.instances.get(&key_of(key))
     }
 
-    /// Returns the position up to which the view is complete, or `None` before the first step.
+    /// Returns the watch position that the view reflects, or `None` if none has been received yet.
     #[must_use]
     pub fn position(&self) -> Option<&v1::Position> {
         self.position.as_ref()
     }
 
-    /// Applies the messages of one step.
+    /// Applies the messages of one watch step.
     pub(crate) fn apply_step(&mut self, snapshot: bool, messages: &[v1::WatchResponse]) {
         if snapshot {
             self.instances.clear();

@@ -1,9 +1,8 @@
 //! A watch that fails over between nodes.
 //!
 //! A *step* is a snapshot or a set of changes that must be applied atomically, and may span several messages. The
-//! watcher buffers messages until one has `more` unset, and only then updates its view.
-//! After a failure, it drops an incomplete step and opens the watch at the next node, from the position of the last
-//! complete step.
+//! watcher buffers messages until one has `more` unset, and only then updates its view. After a failure, it drops an
+//! incomplete step and resumes the watch on the next node, from the position of the last complete step.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +29,7 @@ const FIRST_MESSAGE_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The maximum backoff after all nodes have failed.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// The maximum number of messages in one step, each of up to 2 MiB. No valid step reaches it.
+/// A safety limit on the number of messages (up to 2 MiB each) buffered for one watch step.
 const STEP_MESSAGES_MAX: usize = 100_000;
 
 /// Changes that must be applied atomically. A partly applied step may show a state that never existed.
@@ -38,23 +37,23 @@ const STEP_MESSAGES_MAX: usize = 100_000;
 pub struct Step {
     /// True for a snapshot, which contains all matching instances and replaces the view.
     pub snapshot: bool,
-    /// The reason why a watch that had a position received a snapshot instead of changes.
+    /// Set if the server couldn't continue from the watch's position and sent a snapshot instead.
     pub reset: Option<v1::reset::Reason>,
     /// The step's messages in order. Only the last one has a position.
     pub messages: Vec<v1::WatchResponse>,
 }
 
 impl Step {
-    /// Returns the changes in the order of their revisions.
+    /// Returns the changes in revision order.
     pub fn changes(&self) -> impl Iterator<Item = &v1::Change> {
         self.messages.iter().flat_map(|message| &message.changes)
     }
 }
 
-/// An event of a watcher.
+/// An event reported by a [`Watcher`].
 #[derive(Clone, Debug)]
 pub enum WatchEvent {
-    /// The view has changed by one step.
+    /// A snapshot or a set of changes was applied to the view.
     Step(Step),
     /// Nothing has changed, but the position has advanced, and the node is alive.
     Progress(v1::WatchResponse),
@@ -86,7 +85,7 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Creates a watch. It sends nothing before the first call of [`Watcher::next`].
+    /// Creates a watch. The stream is opened lazily, on the first call to [`Watcher::next`].
     #[must_use]
     pub fn new(client: Client, request: v1::WatchRequest) -> Self {
         Self {
@@ -105,8 +104,8 @@ impl Watcher {
         }
     }
 
-    /// Keeps no view, which saves memory if the caller only processes the steps. [`Watcher::view`] then has a position
-    /// but no instances.
+    /// Disables the local view, which saves memory if the caller only processes the steps. [`Watcher::view`] then has a
+    /// position but no instances.
     #[must_use]
     pub fn without_view(mut self) -> Self {
         self.keep_view = false;
@@ -119,7 +118,7 @@ impl Watcher {
         &self.view
     }
 
-    /// Returns the position up to which the watch is complete. Another watch can continue from there.
+    /// Returns the resume position, from which another watch can continue without missing a change.
     #[must_use]
     pub fn position(&self) -> Option<&v1::Position> {
         self.view.position()
