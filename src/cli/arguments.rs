@@ -1,4 +1,4 @@
-//! The definition of the command line, and the dispatch to its commands.
+//! Defines the command-line interface and dispatches to subcommands.
 
 use std::{process::ExitCode, time::Duration};
 

@@ -1,4 +1,4 @@
-//! `roster bench`: runs a workload of `roster-bench` with the client, the output and the signals of the command line.
+//! `roster bench`: runs a `roster-bench` workload using the CLI's client, output and signal handling.
 
 use futures_util::{StreamExt as _, stream};
 use roster_bench::{Console, Roster, Workload, measure::Report};
@@ -36,7 +36,7 @@ pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(),
 
 struct Printer<'a> {
     output: &'a mut Output,
-    /// The result of printing the report. An error is returned after the run has cleaned up.
+    /// The result of printing the report. Any error is deferred until the benchmark has cleaned up.
     print_result: Result<(), Failure>,
 }
 

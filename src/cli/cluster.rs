@@ -78,7 +78,7 @@ async fn status(session: &mut Session) -> Result<(), Failure> {
         let wide = session.output.is_wide();
         session.output.lines(table(&nodes, wide).lines())?;
     }
-    // One response is enough for success, because the output contains the errors of the other nodes.
+    // Succeed if any node responded. Errors from the other nodes have already been printed.
     match nodes.into_iter().map(|node| node.result).reduce(Result::or) {
         Some(Err(error)) => Err(error.into()),
         Some(Ok(_)) | None => Ok(()),
@@ -96,8 +96,8 @@ async fn query_all(client: &Client) -> Vec<NodeResult> {
             node.name.clone_from(&member.name);
         }
     }
-    // Two endpoints can belong to the same node. An unreachable endpoint without a name gets its own row, although it
-    // may be another address of a member.
+    // Deduplicate by name, since two endpoints can point to the same node. An unreachable endpoint with no known name
+    // can't be matched to a member, so it keeps its own row.
     let mut names = BTreeSet::new();
     nodes.retain(|node| node.name.is_empty() || names.insert(node.name.clone()));
     let other_members = members.into_iter().filter(|member| !names.contains(&member.name));
@@ -116,7 +116,7 @@ async fn query(options: &Options, address: String, name: Option<String>) -> Node
     NodeResult { name, address, result }
 }
 
-/// Returns the member list of the first reachable endpoint that has one. `nodes` are in the order of the endpoints.
+/// Returns the member list of the first reachable endpoint that has one. `nodes` must be in endpoint order.
 async fn list_members(client: &Client, nodes: &[NodeResult]) -> Vec<v1::Member> {
     for (endpoint, node) in client.endpoints().as_slice().iter().zip(nodes) {
         let client = Client::for_node(endpoint.clone(), client.options().clone());

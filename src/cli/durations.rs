@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use roster_api::time::{duration_from_proto, format_duration};
 
-/// Formats an age like [`format_duration`], but in whole seconds unless it is less than one.
+/// Formats an age like [`format_duration`], truncated to whole seconds. Sub-second ages keep their milliseconds.
 pub(super) fn age(duration: Duration) -> String {
     if duration.as_secs() == 0 {
         format_duration(duration)
@@ -20,8 +20,8 @@ pub(super) fn or_dash(duration: Option<prost_types::Duration>) -> String {
         .map_or_else(|| "-".into(), format_duration)
 }
 
-/// Formats the time since a wall-clock timestamp, or returns `-` if there is none. A timestamp in the future, from a
-/// clock that is ahead, has an age of zero.
+/// Formats the time since a wall-clock timestamp, or returns `-` if there is none. A timestamp in the future (clock
+/// skew) has an age of zero.
 pub(super) fn since(timestamp: Option<prost_types::Timestamp>, now: SystemTime) -> String {
     match timestamp.map(SystemTime::try_from) {
         Some(Ok(time)) => age(now.duration_since(time).unwrap_or_default()),
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn future_timestamp_counts_as_now() {
+    fn future_timestamp_has_zero_age() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
         let timestamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
         assert_eq!(since(Some(timestamp(40)), now), "1m");

@@ -1,4 +1,4 @@
-//! The errors of commands, with their exit codes, messages and JSON objects.
+//! Command errors, with their exit codes, messages and JSON objects.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tonic::Code;
 
-/// The fatal error of a command.
+/// An error that terminates a command.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
     /// The arguments are invalid in a way that clap can't detect.
@@ -79,12 +79,12 @@ impl Failure {
     }
 }
 
-/// Formats the error of a call, with advice for the user.
+/// Formats an RPC error, with advice for the user.
 fn format_call_error(error: &Error) -> String {
     let mut line = error.to_string();
     if let Some(detail) = error.detail() {
         for (field, description) in &detail.violations {
-            // Most messages already contain the first field.
+            // Skip violations that the message already mentions; it usually includes the first one.
             if !line.contains(field.as_str()) || !line.contains(description.as_str()) {
                 line.push_str(&format!("; {field} {description}"));
             }

@@ -77,7 +77,8 @@ impl InstanceArgs {
         if key.id.is_empty() {
             key.id = self.default_id(&address).unwrap_or_default();
         }
-        // No `..Default::default()`: a new field must fail to compile until it has an option. Also add it to `table`.
+        // Avoid `..Default::default()`, so that the compiler flags any new field. A new field needs a command-line
+        // option and a column in `table`.
         Ok(v1::Instance {
             key: Some(key),
             address,
@@ -125,7 +126,7 @@ pub(super) fn weight(instance: &v1::Instance) -> u32 {
     instance.weight.unwrap_or(WEIGHT_DEFAULT)
 }
 
-/// Returns the address of an instance's first port, and how many more ports there are.
+/// Formats the address of an instance's first port, followed by `+N` if it has N more ports.
 pub(super) fn endpoint(instance: &v1::Instance) -> String {
     match instance.ports.as_slice() {
         [] => instance.address.clone(),
@@ -172,7 +173,7 @@ fn join(items: impl Iterator<Item = String>) -> String {
     or_dash(&items.collect::<Vec<_>>().join(","))
 }
 
-/// Returns a table of instances, with their ages at the time `now`.
+/// Returns a table of instances, with ages relative to `now`.
 pub(super) fn table(
     instances: &[v1::Instance],
     with_namespace: bool,
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_status_counts_as_down() {
+    fn unknown_status_is_shown_as_down() {
         let mut instance = instance();
         instance.status = 99;
         assert_eq!(status_name(&instance), "DOWN");

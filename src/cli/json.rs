@@ -1,7 +1,7 @@
-//! Converts messages of the API to proto3 JSON in which every field is present.
+//! Converts API messages to proto3 JSON in which every field is present.
 //!
 //! Names are in lowerCamelCase, 64-bit numbers are strings, enum values are names, and durations and timestamps have
-//! their standard form. An optional field that isn't set is `null`, so that scripts can rely on each key.
+//! their standard form. An optional field that isn't set is `null`, so that scripts can rely on every key existing.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::LazyLock};
 
@@ -13,7 +13,8 @@ use crate::wire::DESCRIPTOR_SET;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR_SET).expect("the build generates a valid descriptor set"));
 
-/// A serializable Protobuf value with its type. prost-reflect's serializer omits unset fields and doesn't sort maps.
+/// A serializable Protobuf value with its type. Needed because prost-reflect's own serializer omits unset fields and
+/// doesn't sort maps.
 pub(super) struct Json<'a>(Cow<'a, Value>, Kind);
 
 impl Json<'_> {
@@ -46,7 +47,7 @@ impl Serialize for Json<'_> {
                 None => number.serialize(serializer),
             },
             Value::List(items) => serializer.collect_seq(items.iter().map(element)),
-            // All maps of the API have string keys and values.
+            // All maps in the API have string keys and values.
             Value::Map(entries) => {
                 let entries = entries
                     .iter()

@@ -41,7 +41,7 @@ use std::process::ExitCode;
 use arguments::Arguments;
 use clap::Parser as _;
 
-/// Runs the command line of this process and returns its exit code.
+/// Parses the process arguments, runs the command and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
     Arguments::parse().run()

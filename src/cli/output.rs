@@ -173,7 +173,8 @@ impl Output {
     }
 }
 
-/// Waits until the reader of standard output closes the pipe, which an idle command wouldn't notice otherwise.
+/// Waits until the reader of standard output closes the pipe. An idle command never writes, so it would otherwise never
+/// see `EPIPE`.
 pub(super) async fn pipe_closed() -> Failure {
     let stdout = io::stdout();
     loop {

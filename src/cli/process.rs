@@ -48,7 +48,7 @@ pub(super) fn spawn(argv: &[OsString]) -> Result<Child, Failure> {
     })
 }
 
-/// Waits until the child exits, and forwards signals to it until then.
+/// Waits until the child exits, forwarding signals to it in the meantime.
 pub(super) async fn supervise(child: &mut Child, signals: &mut Signals) -> Result<ExitStatus, Failure> {
     loop {
         let signal = tokio::select! {
@@ -87,7 +87,7 @@ fn is_foreground(stat: &str) -> bool {
     matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
 }
 
-/// Returns our exit code for the exit status of the child.
+/// Converts the child's exit status to our own exit code.
 pub(super) fn exit_for_status(status: ExitStatus) -> ExitCode {
     let code = status
         .code()
@@ -110,13 +110,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn missing_command_exits_like_in_a_shell() {
+    async fn spawn_failures_use_shell_exit_codes() {
         assert_eq!(spawn(&argv(&["/no/such/program"])).unwrap_err().exit_code(), 127);
         assert_eq!(spawn(&argv(&["/"])).unwrap_err().exit_code(), 126);
     }
 
     #[tokio::test]
-    async fn exit_code_is_that_of_the_child() {
+    async fn child_exit_code_is_propagated() {
         for (script, code) in [
             ("exit 0", 0),
             ("exit 7", 7),

@@ -1,4 +1,4 @@
-//! Detects that a command started by `roster run` is ready, which is when its first port accepts connections.
+//! The readiness check for `roster run`: a command is ready once its first TCP port accepts connections.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::instance::port_host;
 
-/// The interval between attempts to connect.
+/// The interval between connection attempts.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The timeout of one attempt to connect.
+/// The timeout for each connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the host and number of the first port that isn't UDP.

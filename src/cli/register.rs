@@ -166,7 +166,7 @@ async fn hold(session: &mut Session, instance: v1::Instance, ttl: Option<Duratio
     Ok(())
 }
 
-/// Reports changes of a registration, without repeating a message.
+/// Prints registration state changes, suppressing duplicate messages.
 #[derive(Debug, Default)]
 pub(super) struct RegistrationReporter {
     is_lost: bool,
@@ -176,7 +176,7 @@ pub(super) struct RegistrationReporter {
 }
 
 impl RegistrationReporter {
-    /// Starts with a registration that was already reported.
+    /// Creates a reporter for a registration whose `response` has already been printed.
     fn new(response: Arc<v1::RegisterResponse>) -> Self {
         Self {
             last_response: Some(response),

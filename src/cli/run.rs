@@ -22,9 +22,10 @@ use super::{
     signals::Signals,
 };
 
-/// The interval between attempts to determine the local address while the endpoints' names don't resolve.
+/// The retry interval for detecting the local address, which fails until an endpoint's host name resolves.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The timeout for deregistering after the command has exited. It is short because it delays a restart.
+/// The timeout for deregistering after the command has exited. It is short because waiting here delays a supervisor's
+/// restart of the command.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a command and keeps it registered while it runs
@@ -73,7 +74,8 @@ impl RunArgs {
                 signal = signals.next_terminating() => return Ok(process::exit_for_signal(signal)),
             }
         } else if self.instance.address.is_some() {
-            // Determine the port for the warning below. Without `--address`, a DNS lookup could delay the command.
+            // Set `pending_port` for the warning below. This is skipped without `--address`, because detecting the
+            // local address may need a DNS lookup, which would delay the command.
             registrar.prepare_record().await?;
         }
         registrar.warn_if_port_is_open().await;

@@ -1,4 +1,4 @@
-//! The options that select instances, for `list` and `watch`, and those that all reads share.
+//! Selector options for `list` and `watch`, and consistency options for all reads.
 
 use std::time::Duration;
 

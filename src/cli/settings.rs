@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_set_only_what_they_name() {
+    fn unspecified_settings_stay_unset() {
         let expected = v1::Settings {
             max_instances: Some(500),
             format_max: Some(0),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_changes_name_what_was_expected() {
+    fn invalid_changes_report_expected_syntax() {
         for (changes, problem) in [
             (&["instances"][..], "expected NAME=VALUE"),
             (&["instances=many"], "expected a number above 0"),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_shown_by_the_names_that_change_them() {
+    fn output_uses_same_setting_names_as_input() {
         let settings = parse(&["instances=500", "format-max=3"]).unwrap();
         let lines = Columns::default().lines(&rows(settings));
         assert!(lines.contains(&"instances            500".to_owned()), "{lines:#?}");

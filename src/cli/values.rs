@@ -20,7 +20,7 @@ pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a number without a sign.
+/// Parses a number that consists only of digits (no sign).
 fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()))
 }
@@ -76,7 +76,7 @@ pub(super) fn one_of(field: &str, values: Vec<String>) -> v1::Match {
     }
 }
 
-/// A change of the metadata: `KEY=VALUE` sets an entry, `KEY-` removes it.
+/// A metadata edit: `KEY=VALUE` sets an entry, `KEY-` removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum EntryChange {
     Set((String, String)),
@@ -97,7 +97,7 @@ impl FromStr for EntryChange {
     }
 }
 
-/// A change of the tags: `+TAG` or `TAG` adds one, `-TAG` removes it.
+/// A tag edit: `+TAG` or `TAG` adds a tag, `-TAG` removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum TagChange {
     Add(String),
@@ -119,7 +119,7 @@ impl FromStr for TagChange {
     }
 }
 
-/// Parses a status in upper or lower case.
+/// Parses a status, ignoring case.
 pub(super) fn parse_status(text: &str) -> Result<v1::instance::Status, String> {
     let status = v1::instance::Status::from_str_name(&text.to_ascii_uppercase());
     status
@@ -133,10 +133,10 @@ pub(super) fn parse_lease_id(text: &str) -> Result<i64, String> {
     id.ok_or_else(|| format!("invalid lease id {text:?}: expected a number greater than 0"))
 }
 
-/// A position to continue from: `CLUSTER:REVISION`, as `roster watch` prints it, or only a revision.
+/// A resume position: `CLUSTER:REVISION`, as `roster watch` prints it, or only a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PositionArg {
-    /// The id of the position's cluster. `None` means the cluster that the command calls.
+    /// The id of the position's cluster. `None` means the cluster at `--endpoints`.
     pub(super) cluster_id: Option<String>,
     pub(super) revision: i64,
 }

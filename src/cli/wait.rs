@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{failure::Failure, select::serving_selector, session::Session};
 
-/// The maximum timeout. `--timeout` accepts values that would overflow the clock.
+/// Caps `--timeout`, because a very large value would overflow `Instant`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Waits until a service has enough instances that accept traffic

@@ -1,4 +1,4 @@
-//! `roster watch`: prints changes of instances as they happen.
+//! `roster watch`: prints instance changes as they happen.
 
 use std::time::Duration;
 
@@ -64,7 +64,8 @@ impl WatchArgs {
                 failure = pipe_closed() => return Err(failure),
                 event = watcher.next() => event?,
             };
-            // A resumed watch without changes receives only progress.
+            // A progress message also proves that the watch has started: with `--after`, nothing else arrives until an
+            // instance changes.
             if matches!(event, WatchEvent::Step(_) | WatchEvent::Progress(_)) {
                 start_timeout = None;
             }
@@ -102,7 +103,7 @@ impl WatchArgs {
             Some(after) => {
                 let cluster_id = match &after.cluster_id {
                     Some(cluster_id) => cluster_id.clone(),
-                    // A revision without a cluster id refers to the cluster that the command calls.
+                    // A revision without a cluster id refers to the cluster at `--endpoints`.
                     None => {
                         let header = session.client.node_status().await?.header;
                         header.map(|header| header.cluster_id).unwrap_or_default()
@@ -126,7 +127,7 @@ impl WatchArgs {
     }
 }
 
-/// Limits the retries of a watch that hasn't received its first step.
+/// Bounds the time spent retrying before a watch has started.
 struct StartTimeout {
     started_at: Instant,
     timeout: Duration,

@@ -1,8 +1,8 @@
-//! The configuration of a node, checked before anything is opened.
+//! Node configuration, validated before any data file or socket is opened.
 //!
-//! One definition covers three sources, in this order of precedence: the option `--kebab-case`, the environment
-//! variable `ROSTER_UPPER_CASE` and the key `kebab-case` of the TOML file. [`Settings`] are the merged values, and
-//! [`Config`] is the checked result.
+//! Each setting has three sources, in order of precedence: a `--kebab-case` flag, a `ROSTER_UPPER_CASE` environment
+//! variable and a `kebab-case` key in the TOML file. [`Settings`] holds the merged raw values, and [`Config`] the
+//! validated result.
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -16,10 +16,10 @@ use crate::{
 
 const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
 const PEER_ADDR_DEFAULT: &str = "127.0.0.1:7500";
-/// The minimum of `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would only keep the disk busy.
+/// The lower bound for `--snapshot-after-bytes` and `--log-kept-entries`. Lower values would only keep the disk busy.
 const LOG_SETTING_MIN: u64 = 100;
 
-/// The settings as given by the user. Each of them may be missing.
+/// The settings as given by the user. Any field may be unset.
 #[derive(Clone, Debug, Default, clap::Args, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Settings {
@@ -102,7 +102,7 @@ pub struct PortConfig {
     pub advertise: Option<String>,
 }
 
-/// A checked configuration.
+/// A validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// This node's name.
@@ -129,7 +129,7 @@ impl Settings {
     /// Reads a TOML file.
     ///
     /// # Errors
-    /// The file can't be read or contains an unknown key. The error names the file, the line and the key.
+    /// Fails if the file can't be read or contains an unknown key. The error names the file, the line and the key.
     pub fn read(path: &std::path::Path) -> Result<Self, ConfigError> {
         let to_error = |error: String| ConfigError::new("config", format!("{}: {error}", path.display()));
         let text = fs::read_to_string(path).map_err(|error| to_error(error.to_string()))?;
@@ -158,10 +158,10 @@ impl Settings {
         }
     }
 
-    /// Checks the settings.
+    /// Validates the settings and fills in defaults.
     ///
     /// # Errors
-    /// Returns the first invalid setting.
+    /// Returns an error for the first invalid setting.
     pub fn check(&self) -> Result<Config, ConfigError> {
         let name = match &self.name {
             Some(name) => parse_name("name", name)?,
@@ -255,7 +255,7 @@ impl PortConfig {
         } else if is_unspecified(listen) {
             return invalid(advertise_setting, format!("is required with --{setting} {listen}"));
         }
-        // Host names are checked when they have been resolved.
+        // Only IP literals can be checked for loopback here. Host names are checked after DNS resolution.
         listen
             .parse()
             .map_or(Ok(()), |address| self.check_loopback(address, insecure))
