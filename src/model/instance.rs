@@ -14,7 +14,7 @@ pub enum Status {
     /// An instance that serves traffic.
     #[default]
     Up,
-    /// An instance that finishes its current work and accepts no new requests.
+    /// An instance that is finishing in-flight work and accepts no new requests.
     Draining,
     /// An instance that serves no traffic.
     Down,

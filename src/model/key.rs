@@ -1,4 +1,4 @@
-//! Keys of instances.
+//! Instance and service keys.
 
 use std::{cmp::Ordering, fmt, ops::Deref, sync::Arc};
 
@@ -9,7 +9,8 @@ pub type ServiceKey = (Namespace, ServiceName);
 
 /// The key of an instance: namespace, service and id. Lists are sorted by key.
 ///
-/// Keys are reference-counted, because several maps contain each key, and writes copy the tree nodes of those maps.
+/// Keys are reference-counted, because each key appears in several copy-on-write maps and is cloned whenever a tree
+/// node is copied.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct InstanceKey(Arc<KeyParts>);
 

@@ -56,7 +56,7 @@ macro_rules! name {
 
         impl Ord for $name {
             fn cmp(&self, other: &Self) -> Ordering {
-                // Fast path for interned names. `Arc` has one for `Eq`, but not for `Ord`.
+                // Fast path for interned names. `Arc` short-circuits on pointer equality for `Eq`, but not for `Ord`.
                 if std::ptr::eq(self.as_str(), other.as_str()) {
                     return Ordering::Equal;
                 }

@@ -9,7 +9,7 @@ use super::{Instance, InstanceKey, Namespace, ServiceName};
 pub enum Scope {
     /// The services with these names.
     Services(BTreeSet<ServiceName>),
-    /// The services whose names start with this text, which is never empty.
+    /// The services whose names start with this non-empty prefix.
     Prefix(String),
     /// All services.
     All,

@@ -1,7 +1,7 @@
 //! Compact strings, tags and metadata for records.
 //!
 //! Most records have few tags and metadata entries, so both are sorted slices. A B-tree would allocate space for eleven
-//! elements in each record that has any.
+//! elements even to store just one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -8,8 +8,8 @@ use super::{
 };
 use crate::model::{Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Revision, Ttl};
 
-/// The maximum number of instances that lease expiry removes per log entry. A lease without instances counts as one. At
-/// least one lease expires, however many instances it has.
+/// The maximum number of instances that lease expiry removes per log entry. An empty lease is charged as one removal.
+/// The first overdue lease always expires, even if it exceeds the limit on its own.
 ///
 /// The remaining leases expire in later entries, so that a mass expiry doesn't stall the log. A limit of 1,000 tripled
 /// the latency of renewals during a mass expiry. The limit affects the state, so it must be the same on all nodes.
@@ -42,11 +42,11 @@ impl Registry {
 
     /// Applies an entry. The result depends on nothing but the state and the entry.
     ///
-    /// 1. Lease time advances to the entry's timestamp, but never goes back. Renewals count from lease time, because a
-    ///    new leader's timestamp can be older.
+    /// 1. Lease time advances to the entry's timestamp, but never goes back. Renewed deadlines are based on lease time
+    ///    rather than on the timestamp, because a new leader's timestamp may lag behind.
     /// 2. Overdue leases expire in (deadline, id) order, up to [`REMOVALS_PER_ENTRY`]. A lease whose expiry is deferred
     ///    is still listed and can be renewed.
-    /// 3. The commands run, except retries of requests that were applied before.
+    /// 3. The commands run in order. Retries of already applied requests are deduplicated.
     pub fn apply(&mut self, entry: &Entry) -> Applied {
         let state = &mut self.state;
         state.clock = state.clock.max(entry.stamp);
@@ -170,8 +170,9 @@ impl Applier<'_> {
     /// Removes a record at the current revision and leaves a fence. The record must already be detached from its lease.
     ///
     /// A deregistration passes its incarnation (0 if unset) as `deregistered`. The fence then rejects incarnations up
-    /// to that one or the record's, whichever is greater. After a lease expires or is revoked, the fence rejects only
-    /// incarnations below the record's, because the owner may still be running and register again.
+    /// to and including the greater of `deregistered` and the record's incarnation. After a lease expires or is
+    /// revoked, the fence rejects only incarnations below the record's, because the owner may still be running and
+    /// register again.
     pub(super) fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
         let Some(before) = self.state.remove(key) else {
             return;
@@ -205,8 +206,8 @@ impl Applier<'_> {
 }
 
 impl State {
-    /// Rejects a stale incarnation. `record` is the key's current record. If a command's incarnation is optional and
-    /// unset, the caller must skip this check.
+    /// Rejects a stale incarnation. `record` is the key's current record. Update and Deregister must skip this check if
+    /// their incarnation is 0 (unset).
     pub(super) fn check_fence(
         &self,
         record: Option<&Instance>,

@@ -196,8 +196,8 @@ pub enum Outcome {
     },
     /// The outcome of an Update.
     Updated {
-        /// The record after the command. `None` only for a retry whose first result was dropped to save memory and
-        /// whose instance no longer exists.
+        /// The record after the command. `None` only on a retry, if the cached record was evicted and the instance no
+        /// longer exists.
         instance: Option<Arc<Instance>>,
         /// True if the command changed the record.
         changed: bool,
@@ -238,7 +238,7 @@ pub enum RegisterEffect {
     TookOver,
 }
 
-/// The change of one record at one revision.
+/// A change to one record at one revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     /// The revision of the change.

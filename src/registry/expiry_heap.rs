@@ -4,8 +4,8 @@
 //! the heap. An entry is corrected when it reaches the top: it moves to the current deadline if the lease was renewed,
 //! and is dropped if the lease no longer exists.
 //!
-//! The results depend only on the leases, not on the history of the heap. So the heap isn't part of the state, and is
-//! rebuilt after a restart.
+//! The next lease to expire depends only on the lease table, never on stale heap entries. The heap is therefore not
+//! part of the replicated state, and is rebuilt after a restart.
 
 use std::{
     cmp::Reverse,
@@ -53,7 +53,7 @@ impl ExpiryHeap {
         }
     }
 
-    /// Rebuilds the heap if more than half of its entries are outdated.
+    /// Rebuilds the heap if more than half of its entries are stale.
     pub(super) fn compact(&mut self, leases: &Leases) {
         if self.heap.len() > 2 * leases.len() + COMPACTION_SLACK {
             *self = Self::from_leases(leases);

@@ -13,7 +13,7 @@ use crate::model::{Incarnation, InstanceKey, LeaseTime};
 /// The lifetime of a fence, in lease time.
 pub(super) const FENCE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The maximum number of expired fences that one entry drops.
+/// The maximum number of expired fences to garbage-collect per log entry.
 const MAX_DROPS_PER_ENTRY: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Fences {
     }
 
     /// Fences all incarnations up to `incarnation`, for [`FENCE_TTL`] from `clock`. Never lowers an existing fence.
-    /// Beyond `limit`, the oldest fences are dropped.
+    /// Evicts the oldest fences if there are more than `limit`.
     pub(super) fn raise(&mut self, key: &InstanceKey, incarnation: Incarnation, clock: LeaseTime, limit: u64) {
         let incarnation = incarnation.max(self.get(key, clock).unwrap_or_default());
         let until = clock.after(FENCE_TTL);
@@ -68,7 +68,7 @@ impl Fences {
         }
     }
 
-    /// Drops some of the expired fences. They have no effect, so it doesn't matter when they are dropped.
+    /// Garbage-collects a bounded number of expired fences. Lookups ignore expired fences, so the rest can wait.
     pub(super) fn drop_expired(&mut self, clock: LeaseTime) {
         for _ in 0..MAX_DROPS_PER_ENTRY {
             match self.by_expiry.get_min() {

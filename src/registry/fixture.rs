@@ -94,7 +94,7 @@ pub(super) fn deregister(text: &str, incarnation: u64) -> Deregister {
     }
 }
 
-/// A registry that checks its invariants after each entry, and keeps the changes of the last one.
+/// A registry that checks its invariants after each entry, and keeps the last entry's changes.
 #[derive(Default)]
 pub(crate) struct RegistryHarness {
     pub(crate) registry: Registry,

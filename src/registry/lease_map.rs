@@ -1,8 +1,8 @@
 //! A persistent map that is optimised for lease ids.
 //!
 //! The state machine assigns lease ids in sequence, so the map stores consecutive ids in pages. A write copies a page
-//! only if a clone of the map still shares it, and empty pages are freed. The ids that callers choose can be far apart,
-//! so they are kept in an ordinary map.
+//! only if a clone of the map still shares it, and empty pages are freed. Caller-chosen ids can be sparse, so they are
+//! kept in an ordinary map.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -27,7 +27,7 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
         }
     }
 
-    /// Returns the number of an id's page, or `None` for an id that a caller chose.
+    /// Returns the page number for `id`, or `None` if the id is caller-chosen.
     fn page_number(id: LeaseId) -> Option<u64> {
         (id < LeaseId::FIRST_CALLER_CHOSEN).then_some(id.0 / SLOTS as u64)
     }
@@ -71,7 +71,7 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
     pub(super) fn insert(&mut self, id: LeaseId, value: T) {
         let previous = match Self::page_number(id) {
             Some(page_number) => {
-                // `entry` alone would search the tree twice.
+                // Try `get_mut` first, because imbl's `entry` searches the tree twice.
                 let page = match self.pages.get_mut(&page_number) {
                     Some(page) => page,
                     None => self

@@ -8,15 +8,14 @@
 //!
 //! - The same entries yield the same state, replies and changes on every node, even if a node started from a snapshot.
 //!   So nothing here may depend on a clock, a random number, the configuration or the order of a hash map.
-//! - `apply` can't fail. A command can be rejected, and then it has changed nothing.
-//! - Each command that changes something creates one revision. A command that changes nothing creates no revision and
-//!   no change.
+//! - `apply` can't fail. A command may be rejected, in which case it has no effect.
+//! - Each command that changes something creates one revision. A no-op creates no revision and is invisible to
+//!   watchers.
 //! - Expiring or revoking a lease removes all of its instances in one revision, in key order.
 //! - Each instance's lease exists, and a dedicated lease (`own_lease`) has exactly one instance.
 //!
-//! This module does no I/O, never waits, writes no logs, and depends on neither Raft, gRPC nor the encoding of records.
-//! Callers fill in the defaults of requests that specify no lease or no id, and parsing has already validated the
-//! individual fields.
+//! This module does no I/O, blocking or logging, and is independent of Raft, gRPC and the wire encoding. Callers must
+//! validate individual fields and fill in the default lease and instance id beforehand.
 
 mod apply;
 mod command;

@@ -137,8 +137,8 @@ impl State {
         }
     }
 
-    /// Returns the changes from `older` to this state, in key order. Each has this state's revision and no removal
-    /// reason.
+    /// Returns the changes from `older` to this state, in key order. Each change has this state's revision and no
+    /// removal reason.
     ///
     /// Shared subtrees are skipped, so if this state derives from `older`, the cost is proportional to the difference.
     #[must_use]

@@ -1,4 +1,4 @@
-//! The commands Register and BatchRegister, which create and replace records.
+//! The Register and BatchRegister commands, which create and replace records.
 //!
 //! Register takes over an instance that is attached to another lease, without waiting for that lease to expire. The old
 //! lease is removed in the same revision, unless it is shared. A newer incarnation never inherits a dedicated lease
@@ -47,7 +47,7 @@ impl Applier<'_> {
         Ok(Outcome::Registered { instance, effect })
     }
 
-    /// Registers many instances in one revision, or none of them.
+    /// Registers a batch of instances atomically, in one revision.
     pub(super) fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
         let target = match command.hold {
             Hold::Own { .. } => return Err(Rejection::invalid("hold", FieldProblem::BatchWithOwnLease)),
@@ -60,7 +60,7 @@ impl Applier<'_> {
             keys.push(self.state.summaries.intern_after(&spec.key, keys.last()));
         }
         let before: Vec<_> = keys.iter().map(|key| self.state.instance(key).cloned()).collect();
-        // Report the first fenced instance in the order of the request.
+        // Report the first fenced instance in request order.
         let rejections = sorted.iter().zip(&before).filter_map(|((spec, index), record)| {
             let result = self.state.check_fence(record.as_deref(), &spec.key, spec.incarnation);
             Some((index, result.err()?))
@@ -71,7 +71,7 @@ impl Applier<'_> {
         let records: Vec<_> = before.iter().map(Option::as_deref).collect();
         self.state.check_capacity(&records, target)?;
         if let TargetLease::Shared { lease_id, ttl } = target {
-            // The loop below renews the lease, too, but not for an empty batch.
+            // Renew explicitly, so that even an empty batch renews the lease.
             self.renew_with_ttl(lease_id, ttl);
         }
         let revision = self.next_revision();
@@ -110,7 +110,7 @@ impl Applier<'_> {
         (self.put(revision, spec, lease, before), effect)
     }
 
-    /// Moves an instance from its `old` lease to the lease `to`, and renews the latter.
+    /// Moves an instance from lease `old` to lease `to`, and renews `to`.
     fn move_to_lease(&mut self, key: &InstanceKey, old: Option<LeaseId>, to: TargetLease) -> Option<(LeaseId, Ttl)> {
         let new = match to {
             TargetLease::ExistingOwn { lease_id, .. } | TargetLease::Shared { lease_id, .. } => Some(lease_id),
@@ -172,8 +172,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks the limits for registering instances under `target`. `records` has the current record of each distinct
-    /// key.
+    /// Checks the limits for registering instances under `target`. `records` holds the existing record for each key, or
+    /// `None` if the instance is new.
     fn check_capacity(&self, records: &[Option<&Instance>], target: TargetLease) -> Result<(), Rejection> {
         let records = || records.iter().copied();
         let new_count = records().filter(Option::is_none).count();

@@ -1,7 +1,7 @@
 //! The reasons why the state machine rejects commands.
 //!
-//! Rejections are stored to deduplicate retries, so they are part of the replicated state. They store values instead of
-//! messages, so that releases with different wording still have the same state.
+//! Rejections are stored to deduplicate retries, so they are part of the replicated state. They hold structured data
+//! rather than message strings, so that rewording an error in a new release can't make nodes diverge.
 
 use super::requests::REQUEST_RETENTION;
 use crate::model::{
@@ -9,8 +9,8 @@ use crate::model::{
     limits::{METADATA_MAX, RECORD_MAX_BYTES, TAGS_MAX},
 };
 
-/// The reason why the state machine rejected a command. It is the same on every node, and the command has changed
-/// nothing.
+/// The reason why the state machine rejected a command. Rejections are deterministic, and a rejected command has no
+/// effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// The instance doesn't exist.
@@ -35,7 +35,7 @@ pub enum Rejection {
         /// The record's `mod_revision`, or 0 if there is no record.
         current: Revision,
     },
-    /// A later incarnation has registered the instance, or this one has been deregistered.
+    /// A later incarnation has registered the instance, or the caller's incarnation has been deregistered.
     #[error("{key} is fenced by incarnation {current}")]
     Fenced {
         /// The record's key.

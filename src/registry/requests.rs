@@ -14,8 +14,8 @@ use crate::model::{Hold, Instance, LeaseId, LeaseTime, RequestId, Revision, Ttl}
 /// The retention period of outcomes, in lease time. It exceeds the 60 s that the API promises, because an attempt that
 /// arrives in time may wait for up to 2.5 s before it is proposed.
 pub(super) const REQUEST_RETENTION: Duration = Duration::from_secs(65);
-/// The size limit of the instance records in stored outcomes. Beyond the limit, the oldest records are evicted, but
-/// their requests are still deduplicated.
+/// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
+/// are evicted, but their requests are still deduplicated.
 const RECORDS_MAX_BYTES: u64 = 64 << 20;
 /// The typical size of a deduplication entry in a snapshot, excluding its instance record.
 const REQUEST_BYTES: u64 = 64;
@@ -184,7 +184,7 @@ impl RememberedRequest {
         }
     }
 
-    /// Returns the first reply, or `None` if `request` is a different call that uses the same id.
+    /// Rebuilds the original reply. Returns `None` if `request` is a different call that uses the same id.
     fn reply(&self, request: &Request, state: &State) -> Option<CommandReply> {
         if request.checksum != self.checksum {
             return None;
@@ -339,7 +339,7 @@ mod tests {
         let bytes = |harness: &RegistryHarness| harness.registry.state().requests.record_bytes;
         harness.request(request("r1", register("api/a"))).result.unwrap();
         assert_eq!(bytes(&harness), 0);
-        // The second Update changes nothing, but it is remembered with a copy of the record, too.
+        // Even a no-op Update caches a copy of the record.
         for id in ["r2", "r3"] {
             harness
                 .request(request(id, Command::Update(update("api/a"))))
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn rejections_are_remembered() {
+    fn retry_returns_cached_rejection() {
         let mut harness = RegistryHarness::default();
         let drain = || request("r1", Command::Update(update("api/a")));
         assert_eq!(

@@ -38,8 +38,8 @@ macro_rules! ensure {
     };
 }
 
-/// The highest revision that is accepted. A registry with a million revisions per second would take more than 100,000
-/// years to reach it. The limit leaves headroom below the API's `int64` maximum.
+/// The highest revision that a snapshot may contain. A registry with a million revisions per second would take more
+/// than 100,000 years to reach it. The limit leaves headroom below the API's `int64` maximum.
 const REVISION_MAX: Revision = Revision(1 << 62);
 
 /// An item of a snapshot. The variants are in the canonical order.
@@ -259,7 +259,7 @@ impl StateBuilder {
     }
 
     fn find_lease(&mut self, id: LeaseId) -> Option<&mut PendingLease> {
-        // Ids are assigned in sequence, so first try the index that assumes no gaps.
+        // Ids are assigned in sequence, so try a direct offset from the first id before falling back to binary search.
         let guess = usize::try_from(id.0.checked_sub(self.lease_ids.first()?.0)?).ok();
         let guess = guess.filter(|index| self.lease_ids.get(*index) == Some(&id));
         let index = guess.or_else(|| self.lease_ids.binary_search(&id).ok())?;

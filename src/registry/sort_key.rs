@@ -1,14 +1,14 @@
 //! Range bounds for the ordered maps. A bound need not be a valid key.
 //!
-//! The maps are ordered by (namespace, service, id). A search for a whole namespace, or for all services with a prefix,
-//! starts at a position that no instance can have, such as one with an empty id. The trait object `dyn SortKey`
-//! compares such a position with the keys of the maps.
+//! The maps are ordered by (namespace, service, id). A namespace or prefix scan starts at a bound that isn't a valid
+//! key, such as one with an empty id. Keys and bounds both implement `SortKey`, so they can be compared as trait
+//! objects.
 
 use std::{borrow::Borrow, cmp::Ordering, ops::Bound};
 
 use crate::model::{InstanceKey, Namespace, ServiceName};
 
-/// A position in the order of keys.
+/// A key or range bound that sorts by (namespace, service, id).
 pub(super) trait SortKey {
     /// Returns namespace, service and id, any of which may be empty.
     fn sort_key(&self) -> (&str, &str, &str);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn sort_keys_have_the_order_of_keys() {
+    fn sort_key_order_matches_key_order() {
         let mut keys = vec![
             key("b", "a", "a"),
             key("a", "b-c", "1"),

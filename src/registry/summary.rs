@@ -1,5 +1,5 @@
-//! The number of instances of each service and namespace. Every change updates the counts, so that listing the services
-//! of a large registry doesn't count instances.
+//! Instance counts per service and namespace. They are maintained incrementally, so that listing services doesn't
+//! require a full scan.
 
 use imbl::OrdMap;
 
@@ -40,8 +40,8 @@ pub struct NamespaceSummary {
 pub(super) struct ServiceCounts {
     /// The number of instances, indexed by `Status`.
     pub(super) by_status: [u32; 4],
-    /// The highest `mod_revision` of the service's instances, or `None` after the newest instance was removed. Readers
-    /// then scan the instances until the next insert or update sets the field again.
+    /// The highest `mod_revision` of the service's instances, or `None` after the most recently modified instance was
+    /// removed. Readers then scan the instances until the next insert or update sets the field again.
     pub(super) max_mod_revision: Option<Revision>,
 }
 
@@ -63,7 +63,8 @@ pub(super) struct InstanceCounts {
 }
 
 impl InstanceCounts {
-    /// Updates the counts for one changed record. `before` is `None` for an insert, and `after` for a removal.
+    /// Updates the counts for one changed record. `before` is `None` for an insert, and `after` is `None` for a
+    /// removal.
     pub(super) fn update(&mut self, before: Option<&Instance>, after: Option<&Instance>) {
         let Some(key) = after.or(before).map(Instance::key) else {
             return;
