@@ -1,4 +1,4 @@
-//! Tests of calls that the client must retry on another node, and of those that it must not.
+//! Tests for which calls the client retries on another node, and which it doesn't.
 
 use std::{net::TcpListener, time::Duration};
 
@@ -54,7 +54,7 @@ async fn call_switches_to_available_node() {
         .await
         .expect("the update succeeds");
     assert_eq!(response.instance.and_then(|instance| instance.weight), Some(7));
-    // The next call starts at this node.
+    // The next call goes straight to the node that succeeded.
     let result = client
         .get(v1::GetRequest {
             key: key("1"),
@@ -93,7 +93,7 @@ fn closing_server() -> (String, std::thread::JoinHandle<()>) {
         connection
             .write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0])
             .expect("the connection is open");
-        // The preface has 24 bytes. The request follows after the client's first frames.
+        // Read past the 24-byte preface and the client's initial frames, into the request.
         while read < 150 {
             match connection.read(&mut bytes) {
                 Ok(0) | Err(_) => break,

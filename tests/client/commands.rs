@@ -210,7 +210,7 @@ fn wait_succeeds_only_with_enough_instances() {
     let child = RunningCommand::start(&address, &["wait", "web", "--count", "2"]);
     registry.put("web", "2");
     assert_eq!(child.wait().assert_success().out, "2 serving instances of web\n");
-    // The clock can't represent this timeout, but the command must still wait.
+    // A timeout that overflows the clock must not break the command.
     let output = roster(&address, &["wait", "web", "--count", "2", "--timeout", "580000000000y"]).assert_success();
     assert_eq!(output.out, "2 serving instances of web\n");
 }
@@ -416,7 +416,7 @@ fn resumed_watch_without_changes_switches_nodes() {
         "json",
     ];
     let child = RunningCommand::start(&endpoints(&[&first, &second]), &arguments);
-    // The second progress message arrives after the timeout for starting the watch.
+    // Wait for two progress messages, so that the watch outlives its 1 s startup timeout.
     block_until("two progress messages", || {
         child.output().0.matches("PROGRESS").count() >= 2
     });
@@ -482,7 +482,7 @@ fn suspended_process_registers_again_after_lease_expiry() {
     child.wait_for_output("press Ctrl-C to deregister");
     child.send(Signal::STOP);
     let renewals = node.calls("renewal");
-    // Only time matters here: wait for longer than the TTL.
+    // Keep the process suspended for longer than the TTL.
     std::thread::sleep(std::time::Duration::from_millis(1_300));
     assert!(node.calls("renewal") <= renewals + 1, "the process was suspended");
     child.send(Signal::CONT);

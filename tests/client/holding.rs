@@ -1,5 +1,4 @@
-//! Tests of how the client keeps leases alive: it switches nodes, registers again after a lease expires, and informs
-//! the application.
+//! Tests for client keep-alives: failing over, re-registering after a lease expires, and notifying the application.
 
 use std::time::{Duration, Instant};
 
@@ -258,8 +257,8 @@ async fn unregistered_instance_closes_quickly() {
     let registration = Registration::begin(client(&[&node]), instance(), Some(TTL));
     let started_at = Instant::now();
     let result = with_timeout("closing", registration.close()).await;
-    // If an attempt was in flight, its outcome is unknown, and the client tries to deregister. That may take one
-    // timeout.
+    // If a registration was in flight, it may have been applied, so the client tries to deregister. Allow for that call
+    // to time out.
     assert!(
         started_at.elapsed() < Duration::from_secs(3),
         "{:?}: {result:?}",

@@ -1,5 +1,5 @@
-//! Tests of the client library and the command line with scripted nodes: real servers without a cluster, whose
-//! responses each test determines. Other tests use real clusters.
+//! Tests for the client library and the CLI. They run against scripted nodes: real gRPC servers with no cluster behind
+//! them, whose responses are controlled by the test.
 
 mod calls;
 mod commands;
@@ -18,7 +18,7 @@ use node::Node;
 use registry::Registry;
 use roster_client::{Client, Options};
 
-/// The timeout of every wait.
+/// Upper bound on any wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts `N` nodes that share one registry.
@@ -40,7 +40,7 @@ fn endpoints(nodes: &[&Node]) -> String {
     addresses.join(",")
 }
 
-/// Returns a client with short timeouts that calls the first node first.
+/// Returns a client with short timeouts that tries the nodes in order.
 fn client(nodes: &[&Node]) -> Client {
     let options = Options {
         timeout: Duration::from_secs(10),
@@ -69,7 +69,7 @@ fn block_until(description: &str, condition: impl FnMut() -> bool) {
         .block_on(wait_until(description, condition));
 }
 
-/// Returns the future's result. Fails if that takes too long.
+/// Awaits the future, panicking after [`TIMEOUT`].
 async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(value) => value,

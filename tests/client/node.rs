@@ -1,4 +1,4 @@
-//! A scripted node: a real gRPC server on a real port, whose responses the test determines. It has no cluster.
+//! A scripted node: a real gRPC server with no cluster behind it. The test controls its responses.
 
 use std::{
     collections::BTreeMap,
@@ -52,9 +52,9 @@ pub(crate) enum Mode {
 pub(crate) struct WatchScript {
     /// Sends each change in a separate message.
     pub(crate) split: bool,
-    /// Breaks the stream after this number of messages.
+    /// Breaks the stream after this many messages.
     pub(crate) break_after: Option<usize>,
-    /// Cancels the watch after this number of messages, with this reason.
+    /// Cancels the watch with the given reason after this many messages.
     pub(crate) cancel_after: Option<(usize, Reason)>,
     /// Sends no PROGRESS messages.
     pub(crate) quiet: bool,
@@ -81,14 +81,14 @@ pub(crate) struct Call {
     pub(crate) grpc_timeout: Option<String>,
 }
 
-/// A running node. It stops like a killed process when it is dropped.
+/// A running node. Dropping it stops it abruptly, as if it had been killed.
 pub(crate) struct Node {
     pub(crate) address: SocketAddr,
     service: NodeService,
     runtime: Option<Runtime>,
 }
 
-/// Converts a message to the type that the server uses, which contains encoded records and has the same wire format.
+/// Converts a message to its wire-compatible server-side type, which holds pre-encoded records.
 fn to_server_type<T: Message + Default>(message: &impl Message) -> T {
     T::decode(message.encode_to_vec().as_slice()).expect("both types have the same wire format")
 }
@@ -98,7 +98,7 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Node {
-    /// Starts a node. It keeps its port when it is stopped.
+    /// Starts a node. Its address stays the same across restarts.
     pub(crate) fn start(name: &str, registry: &Registry) -> Self {
         let service = NodeService {
             name: name.into(),
@@ -121,7 +121,7 @@ impl Node {
         node
     }
 
-    /// Starts to serve on the node's address, also after a stop.
+    /// Starts or restarts the server on the node's address.
     pub(crate) fn serve(&mut self) {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
@@ -176,7 +176,7 @@ impl Node {
         self.service.page_size.store(size, Ordering::SeqCst);
     }
 
-    /// Lets the next `count` requests for later pages fail with PAGE_EXPIRED.
+    /// Fails the next `count` requests that carry a page token with PAGE_EXPIRED.
     pub(crate) fn expire_pages(&self, count: usize) {
         self.service.expire_pages.store(count, Ordering::SeqCst);
     }
@@ -186,7 +186,7 @@ impl Node {
         calls.iter().filter(|call| call.method == method).count()
     }
 
-    /// Returns the `request_id` of each Register and Update, in the order in which they came.
+    /// Returns the `request_id` of each Register and Update, in arrival order.
     pub(crate) fn request_ids(&self) -> Vec<String> {
         lock(&self.service.request_ids).clone()
     }
@@ -202,7 +202,7 @@ impl Drop for Node {
     }
 }
 
-/// Listens on an address. A port may not be free immediately after its last use.
+/// Binds to an address, retrying in case the port hasn't been released yet.
 fn bind_with_retry(address: SocketAddr) -> std::net::TcpListener {
     let started_at = std::time::Instant::now();
     loop {
@@ -296,7 +296,7 @@ impl RegistryService for NodeService {
         self.begin_call("register", &request).await?;
         let id = request.get_ref().request_id.clone();
         lock(&self.request_ids).push(id.clone());
-        // A repeated attempt receives the first outcome.
+        // Deduplicate retries by returning the original response.
         let first = lock(&self.register_responses).get(&id).cloned();
         let response = match first {
             Some(response) => response,

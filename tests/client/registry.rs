@@ -1,4 +1,4 @@
-//! The registry behind the scripted nodes. It is as simple as possible, without Raft and without a clock.
+//! A minimal fake registry that backs the scripted nodes. It has no Raft and no clock.
 
 use std::{
     collections::BTreeMap,
@@ -104,7 +104,7 @@ impl Registry {
         removed
     }
 
-    /// Removes all instances from a lease, which continues to exist.
+    /// Removes a lease's instances but keeps the lease.
     pub(crate) fn remove_instances(&self, lease_id: i64) {
         let mut state = self.state();
         state.instances.retain(|_, instance| instance.lease_id != lease_id);

@@ -80,7 +80,7 @@ impl RunningCommand {
         self.output.lock().expect("the lock isn't poisoned").clone()
     }
 
-    /// Waits until standard output or standard error contains a text.
+    /// Waits until `text` appears on stdout or stderr.
     pub(crate) fn wait_for_output(&self, text: &str) {
         let started_at = Instant::now();
         loop {

@@ -1,4 +1,4 @@
-//! Tests of watches that continue at another node: no change is missing or repeated, and no step is shown in part.
+//! Tests for watch failover: no change may be lost or duplicated, and no partial watch step may be exposed.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,7 @@ fn ids(watcher: &Watcher) -> Vec<String> {
         .collect()
 }
 
-/// Returns the next step, and the events before it.
+/// Returns the next watch step and the events that preceded it.
 async fn step(watcher: &mut Watcher) -> (roster_client::Step, Vec<WatchEvent>) {
     let mut events = Vec::new();
     loop {
@@ -146,7 +146,7 @@ async fn old_view_remains_until_snapshot_is_complete() {
     let mut watcher = watcher(&[&first, &second, &third], None);
     step(&mut watcher).await;
     first.stop();
-    // Meanwhile the history is compacted. The second node therefore sends a snapshot, and breaks in the middle of it.
+    // Compact the history so that the second node has to send a snapshot, and break its stream partway through.
     registry.put("web", "2");
     registry.put("web", "3");
     let newest = registry.state().revision;
@@ -280,7 +280,7 @@ async fn watcher_backs_off_after_short_lived_streams() {
             .await
             .expect("the watch continues");
     }
-    // Six rounds have failed, with delays of at least 25, 50, … 800 ms.
+    // Six rounds have failed, with backoffs of at least 25, 50, … 800 ms.
     assert!(started_at.elapsed() >= Duration::from_millis(1_500));
 }
 

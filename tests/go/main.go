@@ -20,8 +20,8 @@ import (
 const (
 	service = "go-client"
 	ttl     = 2 * time.Second
-	// The time limit for everything: the lease is kept for three TTLs and then expires.
-	wholeRun = 45 * time.Second
+	// Timeout for the whole run, which renews the lease for three TTLs and then waits for it to expire.
+	runTimeout = 45 * time.Second
 )
 
 func main() {
@@ -36,7 +36,7 @@ func main() {
 }
 
 func run(endpoint string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), wholeRun)
+	ctx, cancel := context.WithTimeout(context.Background(), runTimeout)
 	defer cancel()
 	connection, err := grpc.DialContext(ctx, endpoint, grpc.WithInsecure(), grpc.WithBlock())
 	if err != nil {
@@ -133,13 +133,13 @@ func register(ctx context.Context, registry rosterv1.RegistryClient) (*rosterv1.
 }
 
 // keepAlive renews the lease on one stream, four times per TTL.
-func keepAlive(ctx context.Context, leases rosterv1.LeasesClient, lease int64, span time.Duration) error {
+func keepAlive(ctx context.Context, leases rosterv1.LeasesClient, lease int64, duration time.Duration) error {
 	stream, err := leases.KeepAlive(ctx)
 	if err != nil {
 		return fmt.Errorf("open the keep-alive stream: %w", err)
 	}
 	renewals := int64(0)
-	for end := time.Now().Add(span); time.Now().Before(end); {
+	for end := time.Now().Add(duration); time.Now().Before(end); {
 		renewals++
 		if err := stream.Send(&rosterv1.RenewRequest{Seq: renewals, LeaseIds: []int64{lease}}); err != nil {
 			return fmt.Errorf("send renewal %d: %w", renewals, err)

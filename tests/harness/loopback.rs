@@ -8,19 +8,18 @@ use std::{
     sync::atomic::{AtomicU16, Ordering},
 };
 
-/// The first port. It is above the privileged ports and below those that Linux uses for outgoing connections (from
-/// 32,768).
+/// The first port to try: above the privileged ports and below Linux's ephemeral range (32768 and up).
 const FIRST_PORT: u16 = 10_000;
 
 /// Returns a free address in 127/8 that no other test uses.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(FIRST_PORT);
-    // Process ids are unique and have at most 22 bits. The offset keeps clear of 127.0.0.1, which everyone uses.
+    // PIDs are unique and fit in 22 bits. The offset avoids the shared 127.0.0.1.
     let [_, high, middle, low] = (std::process::id() + 0x0001_0000).to_be_bytes();
     let host = Ipv4Addr::new(127, high, middle, low);
     loop {
         let address = SocketAddr::from((host, NEXT.fetch_add(1, Ordering::Relaxed)));
-        // This fails if a process listens on this port of all addresses.
+        // Skip ports that another process has bound on the wildcard address.
         if TcpListener::bind(address).is_ok() {
             return address;
         }

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Calls `condition` at each `interval` until it returns a value. Returns `None` after `timeout`.
+/// Polls `condition` every `interval` until it returns a value. Returns `None` after `timeout`.
 pub(crate) async fn poll<T>(
     timeout: Duration,
     interval: Duration,

@@ -40,7 +40,7 @@ pub(crate) fn register(instance: v1::Instance, request_id: &str) -> Write {
     }))
 }
 
-/// Returns a write that grants a lease for a minute.
+/// Returns a write that grants a lease with a 60 s TTL.
 pub(crate) fn grant(lease_id: i64) -> Write {
     checked(WriteRequest::GrantLease(v1::GrantLeaseRequest {
         lease_id,
@@ -54,7 +54,7 @@ pub(crate) fn register_entry(number: u64) -> Proposal {
     Proposal::new(LeaseTime(number), number, vec![], vec![register(instance(number), "")])
 }
 
-/// Returns an entry of more than `bytes` that changes nothing, because the precondition of each of its writes fails.
+/// Returns an entry larger than `bytes`. It is a no-op, because all of its writes fail their precondition.
 pub(crate) fn padding_entry(bytes: u64) -> Proposal {
     const VALUE_BYTES: usize = 4_000;
     let request = v1::RegisterRequest {

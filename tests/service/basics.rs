@@ -1,4 +1,4 @@
-//! Quick tests of the most important promises on three real nodes. `scripts/prove` tests the rest.
+//! Smoke tests for the core guarantees on three real nodes. `scripts/prove` covers the rest.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ async fn acknowledged_writes_survive_kill_of_leader() {
     let follower = (leader + 1) % 3;
     let mut client = cluster.nodes[follower].registry().await;
     let (mut acknowledged, mut gap) = (Vec::new(), Duration::ZERO);
-    let (mut last, until) = (Instant::now(), Instant::now() + TIMEOUT);
+    let (mut last, deadline) = (Instant::now(), Instant::now() + TIMEOUT);
     let mut killed = false;
     for number in 0.. {
         let id = format!("i{number}");
@@ -71,7 +71,7 @@ async fn acknowledged_writes_survive_kill_of_leader() {
         }
         while client.register(permanent("web", &id)).await.is_err() {
             assert!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "no write within {TIMEOUT:?}\n{}",
                 cluster.logs()
             );
@@ -155,8 +155,8 @@ async fn watch_reports_expiry_and_node_shutdown() {
             seen.extend(message.changes.iter().map(roster::wire::v1::Change::kind));
         }
     }
-    let lived = sent_at.elapsed();
-    assert!(lived >= Duration::from_millis(900), "gone after {lived:?}");
+    let lifetime = sent_at.elapsed();
+    assert!(lifetime >= Duration::from_millis(900), "gone after {lifetime:?}");
     assert_eq!(cluster.nodes[1].terminate().await, Some(0), "{}", cluster.logs());
     let end = loop {
         match tokio::time::timeout(TIMEOUT, stream.message())

@@ -15,7 +15,7 @@ use crate::{
     support::list_all,
 };
 
-fn command(cluster: &Cluster, words: &str) -> Command {
+fn command(cluster: &Cluster, arguments: &str) -> Command {
     let endpoints: Vec<String> = cluster
         .nodes
         .iter()
@@ -25,7 +25,7 @@ fn command(cluster: &Cluster, words: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_roster"));
     command
         .arg("bench")
-        .args(words.split(' '))
+        .args(arguments.split(' '))
         .args(["--endpoints", &endpoints.join(",")])
         .args(["--server-pids", &processes.join(",")])
         .args(["-o", "json"])
@@ -34,39 +34,39 @@ fn command(cluster: &Cluster, words: &str) -> Command {
 }
 
 /// Runs a workload and returns its report, which must not contain errors.
-fn bench(cluster: &Cluster, words: &str) -> Value {
-    let found = run_workload(cluster, words);
-    assert_eq!(found["errors"], 0, "{words}: {found:#}");
-    let cpu = &found["server"]["cpu_us_per_operation"];
-    assert!(cpu.as_f64().is_some(), "{words}: {found:#}");
-    found
+fn bench(cluster: &Cluster, arguments: &str) -> Value {
+    let report = run_workload(cluster, arguments);
+    assert_eq!(report["errors"], 0, "{arguments}: {report:#}");
+    let cpu = &report["server"]["cpu_us_per_operation"];
+    assert!(cpu.as_f64().is_some(), "{arguments}: {report:#}");
+    report
 }
 
-fn run_workload(cluster: &Cluster, words: &str) -> Value {
-    let ran = command(cluster, words).output().expect("the binary can be started");
+fn run_workload(cluster: &Cluster, arguments: &str) -> Value {
+    let ran = command(cluster, arguments).output().expect("the binary can be started");
     let (out, err) = (
         String::from_utf8_lossy(&ran.stdout),
         String::from_utf8_lossy(&ran.stderr),
     );
-    assert!(ran.status.success(), "{words}: {} {out}{err}", ran.status);
-    let found: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{words}: {error}: {out}"));
+    assert!(ran.status.success(), "{arguments}: {} {out}{err}", ran.status);
+    let report: Value = serde_json::from_str(&out).unwrap_or_else(|error| panic!("{arguments}: {error}: {out}"));
     let number = |field: &str| {
-        found[field]
+        report[field]
             .as_f64()
-            .unwrap_or_else(|| panic!("{words}: {field}: {found:#}"))
+            .unwrap_or_else(|| panic!("{arguments}: {field}: {report:#}"))
     };
-    assert!(number("operations") > 0.0, "{words}: {found:#}");
-    assert!(number("per_second") > 0.0, "{words}: {found:#}");
+    assert!(number("operations") > 0.0, "{arguments}: {report:#}");
+    assert!(number("per_second") > 0.0, "{arguments}: {report:#}");
     let times = ["p50_us", "p99_us", "p999_us", "max_us"].map(number);
-    assert!(times.is_sorted(), "{words}: {times:?}");
-    assert_eq!(found["interrupted"], false);
-    found
+    assert!(times.is_sorted(), "{arguments}: {times:?}");
+    assert_eq!(report["interrupted"], false);
+    report
 }
 
 /// Waits until no instances are left. Each run removes what it registered, or lets it expire.
-async fn nothing_left(cluster: &Cluster) {
+async fn wait_until_empty(cluster: &Cluster) {
     let mut registry = cluster.nodes[0].registry().await;
-    let until = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let left = registry
             .list(list_all())
@@ -78,7 +78,7 @@ async fn nothing_left(cluster: &Cluster) {
             return;
         }
         assert!(
-            Instant::now() < until,
+            Instant::now() < deadline,
             "{} instances are left, for example {:?}",
             left.len(),
             left[0]
@@ -90,21 +90,21 @@ async fn nothing_left(cluster: &Cluster) {
 #[tokio::test]
 async fn register_keepalive_and_list_workloads_run() {
     let cluster = Cluster::start(3).await;
-    let second = "--seconds 1 --warmup 0";
-    let found = bench(&cluster, &format!("register {second} --clients 4 --ttl 1s"));
-    assert_eq!(found["parameters"]["nodes"].as_array().map(Vec::len), Some(3));
-    assert!(found["let_go"].as_u64() >= found["operations"].as_u64());
-    bench(&cluster, &format!("register-shared {second} --clients 4"));
-    let found = bench(&cluster, &format!("batch-register {second} --clients 2 --batch 10"));
+    let one_second = "--seconds 1 --warmup 0";
+    let report = bench(&cluster, &format!("register {one_second} --clients 4 --ttl 1s"));
+    assert_eq!(report["parameters"]["nodes"].as_array().map(Vec::len), Some(3));
+    assert!(report["let_go"].as_u64() >= report["operations"].as_u64());
+    bench(&cluster, &format!("register-shared {one_second} --clients 4"));
+    let report = bench(&cluster, &format!("batch-register {one_second} --clients 2 --batch 10"));
     assert_eq!(
-        found["instances"].as_u64(),
-        found["operations"].as_u64().map(|calls| calls * 10)
+        report["instances"].as_u64(),
+        report["operations"].as_u64().map(|calls| calls * 10)
     );
     for to in ["leader", "follower", "all"] {
         let streams = "--leases 40 --streams 4 --in-flight 4";
-        let found = bench(&cluster, &format!("keepalive {second} {streams} --to {to}"));
-        assert_eq!(found["operations"], found["messages"]);
-        let nodes = found["parameters"]["nodes"]
+        let report = bench(&cluster, &format!("keepalive {one_second} {streams} --to {to}"));
+        assert_eq!(report["operations"], report["messages"]);
+        let nodes = report["parameters"]["nodes"]
             .as_array()
             .expect("the report has nodes")
             .clone();
@@ -116,56 +116,56 @@ async fn register_keepalive_and_list_workloads_run() {
         };
         assert_eq!((leaders, nodes.len()), expected, "{nodes:?}");
     }
-    let found = bench(
+    let report = bench(
         &cluster,
-        &format!("keepalive {second} --leases 40 --streams 4 --ids-per-message 10"),
+        &format!("keepalive {one_second} --leases 40 --streams 4 --ids-per-message 10"),
     );
     assert_eq!(
-        found["operations"].as_u64(),
-        found["messages"].as_u64().map(|messages| messages * 10)
+        report["operations"].as_u64(),
+        report["messages"].as_u64().map(|messages| messages * 10)
     );
     for consistency in ["linearizable", "stale"] {
         bench(
             &cluster,
-            &format!("list {second} --clients 4 --instances 20 --consistency {consistency}"),
+            &format!("list {one_second} --clients 4 --instances 20 --consistency {consistency}"),
         );
     }
-    nothing_left(&cluster).await;
+    wait_until_empty(&cluster).await;
 }
 
 #[tokio::test]
 async fn watch_expiry_and_memory_workloads_run() {
     let cluster = Cluster::start(3).await;
-    for how in ["--rate 100", "--streams 2 --records 3"] {
-        let watch = format!("watch --seconds 1 --warmup 0 --watchers 10 --writers 2 {how}");
-        let found = bench(&cluster, &watch);
+    for flags in ["--rate 100", "--streams 2 --records 3"] {
+        let watch = format!("watch --seconds 1 --warmup 0 --watchers 10 --writers 2 {flags}");
+        let report = bench(&cluster, &watch);
         for field in ["lost_events", "doubled_events", "watchers_ended"] {
-            assert_eq!(found[field], 0, "{field}: {found:#}");
+            assert_eq!(report[field], 0, "{field}: {report:#}");
         }
-        let (events, writes) = (found["operations"].as_u64(), found["write"]["operations"].as_u64());
+        let (events, writes) = (report["operations"].as_u64(), report["write"]["operations"].as_u64());
         let (events, writes) = (
             events.expect("the report has operations"),
             writes.expect("the report has writes"),
         );
-        let coalesced = found["coalesced_events"].as_u64().expect("a valid number");
-        assert!(events + coalesced >= writes * 10, "{found:#}");
+        let coalesced = report["coalesced_events"].as_u64().expect("a valid number");
+        assert!(events + coalesced >= writes * 10, "{report:#}");
     }
-    let found = bench(&cluster, "watch --seconds 1 --warmup 0 --watchers 0 --writers 2");
-    assert_eq!(found["lost_events"], Value::Null, "there were no watchers");
+    let report = bench(&cluster, "watch --seconds 1 --warmup 0 --watchers 0 --writers 2");
+    assert_eq!(report["lost_events"], Value::Null, "there were no watchers");
 
-    let found = bench(&cluster, "expiry --leases 30 --ttl 2s --clients 2 --rate 50");
-    assert_eq!(found["operations"], 30);
-    assert_eq!((&found["early"], &found["missing"]), (&0.into(), &0.into()));
-    assert!(found["renew_before"]["operations"].as_u64() > Some(0), "{found:#}");
-    assert!(found["write_before"]["operations"].as_u64() > Some(0), "{found:#}");
+    let report = bench(&cluster, "expiry --leases 30 --ttl 2s --clients 2 --rate 50");
+    assert_eq!(report["operations"], 30);
+    assert_eq!((&report["early"], &report["missing"]), (&0.into(), &0.into()));
+    assert!(report["renew_before"]["operations"].as_u64() > Some(0), "{report:#}");
+    assert!(report["write_before"]["operations"].as_u64() > Some(0), "{report:#}");
 
     for hold in ["own", "shared"] {
         let memory = format!("memory --instances 101 --clients 4 --settle 0s --hold {hold}");
-        let found = bench(&cluster, &memory);
-        assert_eq!(found["operations"], 101);
-        assert_eq!(found["resident_bytes_per_instance"].as_array().map(Vec::len), Some(3));
+        let report = bench(&cluster, &memory);
+        assert_eq!(report["operations"], 101);
+        assert_eq!(report["resident_bytes_per_instance"].as_array().map(Vec::len), Some(3));
     }
-    nothing_left(&cluster).await;
+    wait_until_empty(&cluster).await;
     bench(
         &cluster,
         "memory --instances 8 --clients 4 --settle 0s --ttl 10s --keep",
@@ -178,17 +178,17 @@ async fn watch_expiry_and_memory_workloads_run() {
 #[tokio::test]
 async fn interrupted_run_prints_report_and_cleans_up() {
     let cluster = Cluster::start(3).await;
-    let words = "watch --seconds 600 --warmup 0 --watchers 4 --writers 2 --progress";
-    let mut running = command(&cluster, words)
+    let arguments = "watch --seconds 600 --warmup 0 --watchers 4 --writers 2 --progress";
+    let mut running = command(&cluster, arguments)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
         .expect("the binary can be started");
-    let told = BufReader::new(running.stderr.take().expect("piped")).lines();
-    let goes_on = told
+    let stderr_lines = BufReader::new(running.stderr.take().expect("piped")).lines();
+    let saw_progress = stderr_lines
         .map_while(Result::ok)
         .any(|line| line.contains("watch: 1 of 600 s"));
-    assert!(goes_on, "the command reported no progress");
+    assert!(saw_progress, "the command reported no progress");
     let id = Pid::from_raw(i32::try_from(running.id()).expect("a valid process id")).expect("not 0");
     kill_process(id, Signal::INT).expect("the process is running");
     let mut out = String::new();
@@ -202,31 +202,31 @@ async fn interrupted_run_prints_report_and_cleans_up() {
         running.wait().expect("the process can be waited for").success(),
         "{out}"
     );
-    let found: Value = serde_json::from_str(&out).expect("the output is JSON");
-    assert_eq!(found["interrupted"], true);
+    let report: Value = serde_json::from_str(&out).expect("the output is JSON");
+    assert_eq!(report["interrupted"], true);
     assert_eq!(
-        (&found["lost_events"], &found["errors"]),
+        (&report["lost_events"], &report["errors"]),
         (&0.into(), &0.into()),
-        "{found:#}"
+        "{report:#}"
     );
-    assert!(found["operations"].as_u64() > Some(0), "{found:#}");
-    nothing_left(&cluster).await;
+    assert!(report["operations"].as_u64() > Some(0), "{report:#}");
+    wait_until_empty(&cluster).await;
 }
 
 #[tokio::test]
 async fn failover_workload_measures_gap() {
     let cluster = Cluster::start(3).await;
     cluster.leader().await;
-    let found = run_workload(&cluster, "failover --settle 1s --clients 2 --rate 100");
-    let rounds = found["rounds"].as_array().expect("the report has rounds");
-    assert_eq!(rounds.len(), 1, "{found:#}");
+    let report = run_workload(&cluster, "failover --settle 1s --clients 2 --rate 100");
+    let rounds = report["rounds"].as_array().expect("the report has rounds");
+    assert_eq!(rounds.len(), 1, "{report:#}");
     for field in ["write_gap_us", "renewal_gap_us"] {
-        // An election takes longer than the pause between two calls, and must end.
+        // The gap spans an election, so it must be longer than the interval between calls, but still bounded.
         let gap = Duration::from_micros(rounds[0][field].as_u64().expect("a valid number"));
         assert!(gap > Duration::from_millis(20) && gap < TIMEOUT, "{field}: {gap:?}");
     }
     assert!(
-        found["server"]["problem"].is_string(),
-        "the report must mention the killed process: {found:#}"
+        report["server"]["problem"].is_string(),
+        "the report must mention the killed process: {report:#}"
     );
 }

@@ -1,7 +1,7 @@
-//! Tests of leases on deposed leaders, for problems that were measured on other registries.
+//! Tests for leases on deposed leaders, based on bugs observed in other registries.
 //!
-//! When etcd 3.5 was tested, a leader that was cut off kept acknowledging keep-alives for seconds. A deposed leader
-//! that woke up confirmed renewals of revoked leases. Each leader change restarted all TTLs.
+//! In our tests of etcd 3.5, a partitioned leader kept acknowledging keep-alives for seconds, a deposed leader
+//! confirmed renewals of revoked leases after resuming, and every leader change reset all TTLs.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
     let others: Vec<&Node> = cluster.nodes.iter().filter(|other| other.name != node.name).collect();
     others.iter().for_each(|other| other.pause());
     // From here on, no follower can receive a renewal.
-    let cut = Instant::now();
+    let isolated_at = Instant::now();
     for seq in 1..=12 {
         renewals.send(renew(seq)).await.expect("the stream is open");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -80,22 +80,22 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
             outcomes(&response),
             [Outcome::Unconfirmed],
             "a renewal {:?} after the followers were suspended",
-            cut.elapsed()
+            isolated_at.elapsed()
         );
         let header = response.header.expect("the response has a header");
         assert!(header.stale, "an unconfirmed renewal isn't marked as stale");
         answered.push(response.seq);
     }
-    // Each renewal takes a quarter of the TTL, and all of them wait at the same time. One after the other, they would
-    // take 12 s.
-    let elapsed = cut.elapsed();
+    // Each renewal times out after a quarter of the TTL (1 s). They must wait concurrently; handled serially, they
+    // would take 12 s.
+    let elapsed = isolated_at.elapsed();
     println!("12 renewals unconfirmed after {elapsed:?}");
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     answered.sort_unstable();
     assert_eq!(answered, (1..=12).collect::<Vec<_>>());
 
     others.iter().for_each(|other| other.resume());
-    let until = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     for seq in 13.. {
         renewals.send(renew(seq)).await.expect("the stream is open");
         let response = next(&mut responses).await.expect("the stream is open");
@@ -103,7 +103,7 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
             break;
         }
         assert!(
-            Instant::now() < until,
+            Instant::now() < deadline,
             "timed out waiting for a confirmed renewal: {response:?}"
         );
     }
@@ -113,10 +113,10 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
 async fn resumed_leader_confirms_no_revoked_lease() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (former, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
+    let (old_leader, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
     let mut client = other.leases().await;
     let leases = grant(&mut client, Duration::from_secs(60), 100).await;
-    let (renewals, mut responses) = keep_alive(former).await;
+    let (renewals, mut responses) = keep_alive(old_leader).await;
     let all = |seq| RenewRequest {
         seq,
         lease_ids: leases.clone(),
@@ -125,8 +125,8 @@ async fn resumed_leader_confirms_no_revoked_lease() {
     let before = next(&mut responses).await.expect("the node responds");
     assert!(outcomes(&before).iter().all(|outcome| *outcome == Outcome::Renewed));
 
-    former.pause();
-    let until = Instant::now() + TIMEOUT;
+    old_leader.pause();
+    let deadline = Instant::now() + TIMEOUT;
     for &lease_id in &leases {
         while client
             .revoke_lease(RevokeLeaseRequest {
@@ -137,17 +137,17 @@ async fn resumed_leader_confirms_no_revoked_lease() {
             .is_err()
         {
             assert!(
-                Instant::now() < until,
+                Instant::now() < deadline,
                 "no revocation within {TIMEOUT:?}\n{}",
                 cluster.logs()
             );
         }
     }
-    // These renewals wait in the sockets of the old leader, which still believes that it leads.
+    // These renewals queue up in the socket of the paused node, which still thinks it is the leader.
     for seq in 2..=20 {
         renewals.send(all(seq)).await.expect("the stream is open");
     }
-    former.resume();
+    old_leader.resume();
     let mut seen = [0, 0];
     for _ in 2..=20 {
         let response = next(&mut responses).await.expect("the stream is open");
@@ -179,7 +179,7 @@ async fn leader_change_does_not_restart_ttl() {
     cluster.nodes[leader].kill();
     let killed = Instant::now();
     let mut leaderless = None;
-    let gone = loop {
+    let expired_at = loop {
         let sent_at = Instant::now();
         match client.list(list_all()).await {
             Ok(response) => {
@@ -193,12 +193,12 @@ async fn leader_change_does_not_restart_ttl() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     let leaderless = leaderless.unwrap_or_default();
-    let lived = gone - sent;
-    println!("TTL {TTL:?}, leader killed 5 s later, no reads for {leaderless:?}: gone {lived:?} after the register");
-    assert!(lived >= TTL, "gone after {lived:?}");
-    // The promised limit, plus 1 s for a busy machine. With a restarted TTL, the instance would live at least 5 s
-    // longer.
-    let most = TTL + Duration::from_millis(1_250) + leaderless + Duration::from_secs(1);
-    let late = gone - acknowledged;
-    assert!(late <= most, "gone after {late:?}, limit {most:?}");
+    let lifetime = expired_at - sent;
+    println!("TTL {TTL:?}, leader killed 5 s later, no reads for {leaderless:?}: gone {lifetime:?} after the register");
+    assert!(lifetime >= TTL, "gone after {lifetime:?}");
+    // The guaranteed upper bound, plus 1 s of slack for a busy machine. If the leader change had reset the TTL, the
+    // instance would live at least 5 s longer.
+    let limit = TTL + Duration::from_millis(1_250) + leaderless + Duration::from_secs(1);
+    let since_ack = expired_at - acknowledged;
+    assert!(since_ack <= limit, "gone after {since_ack:?}, limit {limit:?}");
 }

@@ -36,8 +36,8 @@ async fn minority_reports_missing_quorum() {
         .await
         .expect("the grant succeeds");
     let lease_id = granted.into_inner().lease.expect("the response has a lease").lease_id;
-    let mut limited = watch_until(&mut registry, Duration::from_secs(1)).await;
-    let mut unlimited = watch_until(&mut registry, Duration::ZERO).await;
+    let mut limited = watch_with_max_age(&mut registry, Duration::from_secs(1)).await;
+    let mut unlimited = watch_with_max_age(&mut registry, Duration::ZERO).await;
     let (renewals, requests) = mpsc::channel(8);
     let mut responses = leases
         .keep_alive(ReceiverStream::new(requests))
@@ -47,7 +47,7 @@ async fn minority_reports_missing_quorum() {
 
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    let end = end_of(&mut limited).await;
+    let end = final_status(&mut limited).await;
     assert_eq!(
         (end.code(), error_detail(&end).reason),
         (Code::Unavailable, Reason::NoQuorum)
@@ -75,11 +75,11 @@ async fn minority_reports_missing_quorum() {
     stale_lists_still_work(&mut registry).await;
     let quiet = next(&mut unlimited).await.expect("a watch with max_age 0 doesn't end");
     assert!(matches!(quiet.kind(), Kind::Snapshot | Kind::Progress));
-    health_becomes(&cluster.nodes[0], "", ServingStatus::Serving).await;
-    health_becomes(&cluster.nodes[0], "roster.v1.Registry", ServingStatus::NotServing).await;
+    wait_for_health(&cluster.nodes[0], "", ServingStatus::Serving).await;
+    wait_for_health(&cluster.nodes[0], "roster.v1.Registry", ServingStatus::NotServing).await;
 }
 
-async fn watch_until(client: &mut RegistryClient<Channel>, max_age: Duration) -> Streaming<WatchResponse> {
+async fn watch_with_max_age(client: &mut RegistryClient<Channel>, max_age: Duration) -> Streaming<WatchResponse> {
     let request = WatchRequest {
         max_age: Some(span(max_age)),
         ..watch_of("web")
@@ -87,7 +87,7 @@ async fn watch_until(client: &mut RegistryClient<Channel>, max_age: Duration) ->
     client.watch(request).await.expect("the watch starts").into_inner()
 }
 
-async fn end_of(watch: &mut Streaming<WatchResponse>) -> Status {
+async fn final_status(watch: &mut Streaming<WatchResponse>) -> Status {
     loop {
         if let Err(status) = next(watch).await {
             return status;
@@ -154,10 +154,10 @@ async fn stale_lists_still_work(client: &mut RegistryClient<Channel>) {
     assert_eq!(error_detail(&rejected).reason, Reason::TooStale);
 }
 
-async fn health_becomes(node: &Node, service: &str, status: ServingStatus) {
+async fn wait_for_health(node: &Node, service: &str, status: ServingStatus) {
     let channel = Channel::from_shared(node.url()).expect("a valid URL").connect().await;
     let mut health = HealthClient::new(channel.expect("the node accepts connections"));
-    let until = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let checked = health
             .check(HealthCheckRequest {
@@ -168,7 +168,7 @@ async fn health_becomes(node: &Node, service: &str, status: ServingStatus) {
         if checked.into_inner().status() == status {
             return;
         }
-        assert!(Instant::now() < until, "{service:?} is not {status:?}");
+        assert!(Instant::now() < deadline, "{service:?} is not {status:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -196,7 +196,7 @@ async fn shutdown_ends_streams_with_reason() {
         .into_inner();
     assert_eq!(cluster.nodes[0].terminate().await, Some(0));
     for watch in &mut watches {
-        let end = end_of(watch).await;
+        let end = final_status(watch).await;
         assert_eq!(error_detail(&end).reason, Reason::ShuttingDown);
     }
     let end = next(&mut responses).await.expect_err("the stream has ended");
@@ -206,8 +206,8 @@ async fn shutdown_ends_streams_with_reason() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopping_follower_logs_no_warnings() {
     let mut cluster = Cluster::start(3).await;
-    // A node that stops hands over its leadership first. As a follower, it then receives these writes until it ends.
-    // The harness checks the logs.
+    // A leader transfers leadership before it shuts down, so every node is a follower replicating these writes when it
+    // exits. The harness checks the logs for warnings.
     let writers: Vec<_> = (0..8)
         .map(|writer| {
             let urls: Vec<String> = cluster.nodes.iter().map(Node::url).collect();
@@ -227,7 +227,7 @@ async fn stopping_follower_logs_no_warnings() {
     );
 }
 
-/// Registers instances until it is aborted, on each node in turn.
+/// Registers instances round-robin across the nodes until the task is aborted.
 async fn keep_writing(urls: Vec<String>, writer: usize) {
     let channels: Vec<Channel> = urls
         .into_iter()
@@ -236,6 +236,6 @@ async fn keep_writing(urls: Vec<String>, writer: usize) {
     for number in writer.. {
         let mut client = RegistryClient::new(channels[number % channels.len()].clone());
         // Calls to a stopped node fail, and the next call uses another node.
-        let _refused = client.register(register("web", &format!("w{writer}-{number}"))).await;
+        let _ignored = client.register(register("web", &format!("w{writer}-{number}"))).await;
     }
 }

@@ -31,7 +31,8 @@ async fn reads_on_all_nodes_see_acknowledged_writes() {
     for node in &cluster.nodes {
         clients.push(node.registry().await);
     }
-    // Other clients read continuously, so that a read index request is always in flight. Later reads must not share it.
+    // Background readers keep a read index request in flight at all times. A read must not reuse a request that was
+    // sent before the read arrived.
     let mut readers = Vec::new();
     for node in &cluster.nodes {
         let mut client = node.registry().await;
@@ -64,13 +65,13 @@ async fn reads_on_all_nodes_see_acknowledged_writes() {
 async fn resumed_leader_returns_no_stale_read() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (former, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
-    let (mut asleep, mut awake) = (former.registry().await, other.registry().await);
-    put(&mut awake, record("web", "a", 0)).await;
-    assert!(read_revision(&mut asleep, "a").await.is_some());
+    let (old_leader, other) = (&cluster.nodes[leader], &cluster.nodes[(leader + 1) % 3]);
+    let (mut old_leader_client, mut other_client) = (old_leader.registry().await, other.registry().await);
+    put(&mut other_client, record("web", "a", 0)).await;
+    assert!(read_revision(&mut old_leader_client, "a").await.is_some());
 
-    former.pause();
-    let until = Instant::now() + TIMEOUT;
+    old_leader.pause();
+    let deadline = Instant::now() + TIMEOUT;
     let mut newer = record("web", "a", 0);
     newer.version = "2".to_owned();
     let revision = loop {
@@ -79,15 +80,15 @@ async fn resumed_leader_returns_no_stale_read() {
             hold: Some(roster::wire::v1::register_request::Hold::Permanent(true)),
             ..Default::default()
         };
-        match awake.register(request).await {
+        match other_client.register(request).await {
             Ok(written) => break written.into_inner().header.expect("the response has a header").revision,
-            Err(status) => assert!(Instant::now() < until, "{status:?}\n{}", cluster.logs()),
+            Err(status) => assert!(Instant::now() < deadline, "{status:?}\n{}", cluster.logs()),
         }
     };
     // These reads wait in the socket, so the node handles them first when it resumes.
     let reads: Vec<_> = (0..50)
         .map(|_| {
-            let mut client = asleep.clone();
+            let mut client = old_leader_client.clone();
             tokio::spawn(async move {
                 let mut request = Request::new(GetRequest {
                     key: Some(key("web", "a")),
@@ -99,7 +100,7 @@ async fn resumed_leader_returns_no_stale_read() {
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    former.resume();
+    old_leader.resume();
     let mut rejected = 0;
     for read in reads {
         match read.await.expect("the task doesn't panic") {
@@ -135,11 +136,11 @@ async fn restarted_node_returns_no_stale_read() {
     while writes.join_next().await.is_some() {}
     cluster.nodes[restarted].kill();
     cluster.nodes[restarted].start();
-    let (until, mut early) = (Instant::now() + TIMEOUT, 0);
+    let (deadline, mut failures) = (Instant::now() + TIMEOUT, 0);
     let node = &cluster.nodes[restarted];
     let complete = loop {
         assert!(
-            Instant::now() < until,
+            Instant::now() < deadline,
             "{} doesn't answer\n{}",
             node.name,
             cluster.logs()
@@ -149,10 +150,10 @@ async fn restarted_node_returns_no_stale_read() {
         };
         match RegistryClient::new(channel).list(list_all()).await {
             Ok(response) => break response.into_inner(),
-            Err(_status) => early += 1,
+            Err(_status) => failures += 1,
         }
     };
-    println!("{early} reads failed before the first response");
+    println!("{failures} reads failed before the first response");
     let header = complete.header.expect("the response has a header");
     assert_eq!(complete.instances.len(), RECORDS, "at revision {}", header.revision);
 }
@@ -162,9 +163,9 @@ async fn watch_resumed_at_lagging_node_repeats_no_changes() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (lagging, other) = (&cluster.nodes[(leader + 1) % 3], &cluster.nodes[leader]);
-    let (mut there, mut here) = (lagging.registry().await, other.registry().await);
-    put(&mut here, record("web", "i0", 0)).await;
-    let mut first = here
+    let (mut lagging_client, mut leader_client) = (lagging.registry().await, other.registry().await);
+    put(&mut leader_client, record("web", "i0", 0)).await;
+    let mut first = leader_client
         .watch(WatchRequest {
             selector: Some(of("web")),
             start: Some(Start::Snapshot(true)),
@@ -176,7 +177,7 @@ async fn watch_resumed_at_lagging_node_repeats_no_changes() {
     lagging.pause();
     let mut last = 0;
     for number in 1..=200 {
-        let written = put(&mut here, record("web", &format!("i{number}"), 0)).await;
+        let written = put(&mut leader_client, record("web", &format!("i{number}"), 0)).await;
         last = written.header.expect("the response has a header").revision;
     }
     let mut view = View::default();
@@ -188,8 +189,12 @@ async fn watch_resumed_at_lagging_node_repeats_no_changes() {
         start: Some(Start::After(position.clone())),
         ..WatchRequest::default()
     };
-    let mut second = there.watch(resume).await.expect("the watch starts").into_inner();
-    let written = put(&mut here, record("web", "later", 0)).await;
+    let mut second = lagging_client
+        .watch(resume)
+        .await
+        .expect("the watch starts")
+        .into_inner();
+    let written = put(&mut leader_client, record("web", "later", 0)).await;
     let later = written.header.expect("the response has a header").revision;
     loop {
         let message = next(&mut second).await.expect("the watch is open");

@@ -106,7 +106,7 @@ async fn every_list_continues_after_last_page() {
     let namespaces = all_namespaces(&mut registry).await;
     assert_eq!(namespaces[0], ("default".to_owned(), 5));
     assert_eq!(namespaces.len(), 6);
-    assert_eq!(all_held(&mut leases, granted[0]).await.len(), 10);
+    assert_eq!(all_lease_instances(&mut leases, granted[0]).await.len(), 10);
     assert_eq!(all_leases(&mut leases).await, granted);
 }
 
@@ -159,13 +159,13 @@ async fn all_namespaces(client: &mut RegistryClient<Channel>) -> Vec<(String, i3
     }
 }
 
-async fn all_held(client: &mut LeasesClient<Channel>, lease_id: i64) -> Vec<InstanceKey> {
+async fn all_lease_instances(client: &mut LeasesClient<Channel>, lease_id: i64) -> Vec<InstanceKey> {
     let mut request = GetLeaseRequest {
         lease_id,
         page_size: 3,
         ..Default::default()
     };
-    let mut held = Vec::new();
+    let mut keys = Vec::new();
     loop {
         let page = client
             .get_lease(request.clone())
@@ -173,10 +173,10 @@ async fn all_held(client: &mut LeasesClient<Channel>, lease_id: i64) -> Vec<Inst
             .expect("the list succeeds")
             .into_inner();
         assert_eq!(page.lease.expect("the response has the lease").instances, 10);
-        held.extend(page.instances);
+        keys.extend(page.instances);
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
-            return held;
+            return keys;
         }
     }
 }

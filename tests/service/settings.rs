@@ -14,7 +14,7 @@ fn settings(node: &Node, changes: &[&str]) -> Output {
 }
 
 /// Returns the value that a node shows for a setting.
-fn shown(node: &Node, name: &str) -> String {
+fn read_setting(node: &Node, name: &str) -> String {
     let output = settings(node, &[]);
     let text = String::from_utf8(output.stdout).expect("the output is UTF-8");
     let value = text.lines().find_map(|line| line.strip_prefix(name));
@@ -35,11 +35,11 @@ async fn settings_change_for_all_nodes() {
         let changed = settings(node, &[&format!("instances={limit}"), "format-max=1"]);
         assert!(changed.status.success(), "{changed:?}");
         for other in &cluster.nodes {
-            assert_eq!(shown(other, "instances "), limit);
-            assert_eq!(shown(other, "format-max "), "1");
+            assert_eq!(read_setting(other, "instances "), limit);
+            assert_eq!(read_setting(other, "format-max "), "1");
         }
     }
-    assert_eq!(shown(&cluster.nodes[0], "format in use"), "1");
+    assert_eq!(read_setting(&cluster.nodes[0], "format in use"), "1");
 
     let too_low = settings(&cluster.nodes[0], &["instances=1"]);
     assert_eq!(too_low.status.code(), Some(1));

@@ -14,7 +14,7 @@ use tonic::{Status, Streaming, transport::Channel};
 
 use crate::TIMEOUT;
 
-/// Returns a selector of one service.
+/// Returns a selector that matches one service.
 pub(crate) fn of(service: &str) -> Selector {
     let names = vec![service.to_owned()];
     Selector {

@@ -44,11 +44,11 @@ async fn watches_continue_after_request_stream_closes() {
             .expect("the stream is open");
     }
     drop(sender);
-    let mut begun = BTreeSet::new();
-    while begun.len() < 3 {
+    let mut started = BTreeSet::new();
+    while started.len() < 3 {
         let message = next_step(&mut stream).await;
         assert_eq!((message.kind(), message.more), (Kind::Snapshot, false));
-        begun.insert(message.watch_id);
+        started.insert(message.watch_id);
     }
     let mut client = cluster.nodes[0].registry().await;
     for id in 1..=3 {

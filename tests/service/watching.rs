@@ -67,11 +67,11 @@ async fn watch_sends_existing_instances_then_changes() {
     );
     assert_eq!(
         (change.removed.clone(), change.revision),
-        (Some(in_default(key("web", "a"))), revision)
+        (Some(in_default_namespace(key("web", "a"))), revision)
     );
 }
 
-fn in_default(mut key: roster::wire::v1::InstanceKey) -> roster::wire::v1::InstanceKey {
+fn in_default_namespace(mut key: roster::wire::v1::InstanceKey) -> roster::wire::v1::InstanceKey {
     key.namespace = "default".to_owned();
     key
 }
@@ -261,7 +261,7 @@ async fn slow_watcher_ends_with_current_view() {
         .expect("the watch starts")
         .into_inner();
     let mut last = 0;
-    // Nothing reads these 24 MB. They exceed what the transport and the watcher's queue can hold.
+    // Write 24 MB without reading the watch, which overflows the transport buffers and the watcher's queue.
     for number in 0..400 {
         let id = format!("i{:02}", number % 50);
         let mut instance = record("busy", &id, 60_000);

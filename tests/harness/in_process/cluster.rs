@@ -38,7 +38,7 @@ use super::{
 };
 use crate::harness::{loopback::free_address, poll, writes::register_entry};
 
-/// The timeout of all waits. Nothing takes that long, not even on a busy machine.
+/// Upper bound on any wait, generous enough for a heavily loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -66,12 +66,13 @@ impl Deref for Node {
 }
 
 impl Node {
-    /// Fills the node's disk, or frees its space. The node doesn't measure it: call [`Raft::set_disk_space`] as well.
+    /// Simulates a full disk, or clears the condition. The node doesn't monitor free space here, so also call
+    /// [`Raft::set_disk_space`].
     pub(crate) fn set_disk_full(&self, full: bool) {
         if full { self.disk.fill() } else { self.disk.free() }
     }
 
-    /// Returns all items of the state as bytes, to compare it with the states of other nodes.
+    /// Serializes the state for comparison with other nodes.
     pub(crate) fn content(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         for item in self.hub.view().state.items() {
@@ -101,7 +102,7 @@ impl Node {
         self.hub.view().applied
     }
 
-    /// Returns the term in which this node leads and may stamp entries.
+    /// Returns the current term if this node is the leader and is ready to assign lease timestamps.
     pub(crate) fn leading_term(&self) -> Option<Term> {
         self.raft.leadership().borrow().lead.map(|lead| lead.term)
     }
@@ -137,7 +138,7 @@ impl Drop for Node {
 pub(crate) struct Cluster {
     folder: TempDir,
     members: Vec<Member>,
-    /// The settings for nodes that start from now on.
+    /// Settings applied to each node the next time it starts.
     pub(crate) settings: Settings,
     /// The number of attempts to connect to other nodes.
     pub(crate) connection_attempts: Arc<AtomicUsize>,
@@ -196,7 +197,7 @@ impl Cluster {
         .await
     }
 
-    /// Starts a node that serves no clients and only confirms leaders.
+    /// Starts a node without a client API. The only forwarded request it handles is `ConfirmLeader`.
     pub(crate) async fn start(&mut self, at: usize) {
         self.try_start(at).await.unwrap();
     }
@@ -282,7 +283,7 @@ impl Cluster {
         self.nodes.iter().flatten()
     }
 
-    /// Waits until a running node leads, and returns its index and term.
+    /// Waits for a leader and returns its node index and term.
     pub(crate) async fn leader(&self) -> (usize, Term) {
         eventually("a leader", async || {
             let leads = |(at, node): (usize, &Option<Node>)| Some((at, node.as_ref()?.leading_term()?));
@@ -291,14 +292,14 @@ impl Cluster {
         .await
     }
 
-    /// Returns a running node that doesn't lead.
+    /// Returns the index of a running follower.
     pub(crate) async fn follower(&self) -> usize {
         let (leader, _) = self.leader().await;
         let mut others = (0..self.nodes.len()).filter(|&at| at != leader && self.nodes[at].is_some());
         others.next_back().expect("a follower is running")
     }
 
-    /// Proposes an entry to the leader, and tries again as long as it certainly wasn't appended.
+    /// Proposes an entry to the leader, retrying on errors that guarantee it wasn't appended.
     pub(crate) async fn commit(&self, entry: Proposal) -> Committed {
         eventually("a commit", async || {
             let (at, term) = self.leader().await;
@@ -311,15 +312,15 @@ impl Cluster {
         .await
     }
 
-    /// Commits an entry that makes a snapshot due on node `at`, and usually on all running nodes. Returns the
-    /// entry's index. Requires [`Settings::short_log`].
+    /// Commits an entry that triggers a snapshot on node `at` (and usually on all running nodes), and returns its
+    /// index. Requires [`Settings::short_log`].
     pub(crate) async fn provoke_snapshot(&self, at: usize) -> LogIndex {
         let committed = self.commit(self.node(at).snapshot_entry()).await;
         assert!(committed.applied.replies.iter().all(|reply| reply.result.is_err()));
         committed.index
     }
 
-    /// Registers the instances `numbers` with several entries in flight, and returns the last log index.
+    /// Registers one instance per number, pipelining the proposals. Returns the last log index.
     pub(crate) async fn register(&self, numbers: std::ops::Range<u64>) -> LogIndex {
         let (at, term) = self.leader().await;
         let raft = &self.node(at).raft;
@@ -380,7 +381,7 @@ fn counting_connector(attempts: &Arc<AtomicUsize>) -> Connector {
     })
 }
 
-/// Confirms leaders, and supports no other forwarded request.
+/// A forward handler that only supports `ConfirmLeader`.
 struct LeaderConfirmer(Raft);
 
 impl ForwardHandler for LeaderConfirmer {

@@ -1,4 +1,4 @@
-//! A log whose disk can be full. Like the real log, it then confirms no write until there is space again.
+//! A log wrapper that simulates a full disk. As with the real log, writes stall until space is freed.
 
 use std::{
     fmt,
@@ -9,13 +9,13 @@ use std::{
 use bytes::Bytes;
 use roster::storage::{Done, LogStorage, LogStore, Marker, RawEntry, StorageError};
 
-type Confirmation = Box<dyn FnOnce() + Send>;
+type Completion = Box<dyn FnOnce() + Send>;
 
-/// A disk that can be full. It confirms writes only while it has space.
+/// A simulated disk that holds back write completions while it is full.
 #[derive(Clone, Default)]
 pub(crate) struct Disk {
-    /// The confirmations that wait for space. `None` = the disk has space.
-    waiting: Arc<Mutex<Option<Vec<Confirmation>>>>,
+    /// Completion callbacks deferred until space is freed, or `None` if the disk isn't full.
+    waiting: Arc<Mutex<Option<Vec<Completion>>>>,
 }
 
 impl Disk {
@@ -24,14 +24,14 @@ impl Disk {
     }
 
     pub(super) fn free(&self) {
-        // Hold the lock, so that later writes aren't confirmed before these.
+        // Hold the lock so that new writes can't complete ahead of the deferred ones.
         let mut waiting = self.waiting.lock().unwrap();
-        for confirm in waiting.take().into_iter().flatten() {
-            confirm();
+        for complete in waiting.take().into_iter().flatten() {
+            complete();
         }
     }
 
-    fn confirming(&self, done: Done) -> Done {
+    fn defer_while_full(&self, done: Done) -> Done {
         let disk = self.clone();
         Box::new(move |outcome| match &mut *disk.waiting.lock().unwrap() {
             Some(waiting) => waiting.push(Box::new(move || done(outcome))),
@@ -53,12 +53,12 @@ pub(super) struct Log {
 }
 
 impl LogStorage for Log {
-    fn append(&self, records: Vec<RawEntry>, done: Done) {
-        self.store.append(records, self.disk.confirming(done));
+    fn append(&self, entries: Vec<RawEntry>, done: Done) {
+        self.store.append(entries, self.disk.defer_while_full(done));
     }
 
     fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
-        let done = done.map(|done| self.disk.confirming(done));
+        let done = done.map(|done| self.disk.defer_while_full(done));
         self.store.set_marker(marker, bytes, done);
     }
 

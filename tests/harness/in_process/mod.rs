@@ -59,8 +59,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Returns settings for tests of snapshots. The snapshot threshold is more than these tests write, but low enough
-    /// for one [`RaftNode::snapshot_entry`] to exceed it.
+    /// Returns settings for snapshot tests. The threshold is high enough that the tests' normal writes don't trigger a
+    /// snapshot, but a single [`RaftNode::snapshot_entry`] does.
     pub(crate) fn short_log(kept_behind_snapshot: u64) -> Self {
         Self {
             kept_behind_snapshot,
@@ -137,7 +137,7 @@ impl RaftNode {
         }
     }
 
-    /// Returns an entry that changes nothing, but is so large that this node takes a snapshot after applying it.
+    /// Returns a no-op entry that is large enough to trigger a snapshot on this node.
     pub(crate) fn snapshot_entry(&self) -> Proposal {
         padding_entry(self.settings.snapshot_after_bytes.max(self.raft.next_snapshot_bytes()))
     }

@@ -20,14 +20,14 @@ use tonic::{Status, transport::Channel};
 use super::{Addresses, Node, log_check::unexpected_lines, open_log};
 use crate::harness::{loopback::free_address, poll};
 
-/// The timeout of every wait. It allows for a busy machine.
+/// Upper bound on any wait, generous enough for a heavily loaded machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A cluster of real processes.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
-    /// Whether unexpected warnings and errors in the logs fail the test.
+    /// If true, unexpected warnings and errors in the logs fail the test.
     pub(crate) check_logs: bool,
     _directory: TempDir,
 }
@@ -106,7 +106,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the logs of all nodes, for the messages of failed tests.
+    /// Returns the logs of all nodes, for use in failure messages.
     pub(crate) fn logs(&self) -> String {
         self.nodes
             .iter()
@@ -139,7 +139,7 @@ fn binary() -> PathBuf {
     test_binary.parent().and_then(Path::parent).unwrap().join("roster")
 }
 
-/// Methods for tests, which panic on errors.
+/// Test conveniences that panic on error.
 impl Node {
     pub(crate) fn start(&mut self) {
         self.start_with(Command::new(binary()));

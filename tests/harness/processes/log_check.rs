@@ -1,7 +1,7 @@
 //! Checks the logs of nodes. A node must not log anything above INFO, even when tests kill other nodes or take away its
 //! quorum.
 
-/// Expected warnings: a part of each message, and the reason why it may appear.
+/// Allowed warnings, as pairs of a message substring and the reason it may appear.
 const EXPECTED: [(&str, &str); 4] = [
     (
         "the disk is slow: a log write is still pending",
@@ -20,7 +20,7 @@ pub(crate) fn unexpected_lines(log: &str) -> Vec<&str> {
     let is_quiet = |line: &&str| matches!(level(line), Some("INFO" | "DEBUG" | "TRACE"));
     log.lines()
         .filter(|line| !line.trim().is_empty() && !is_quiet(line))
-        .filter(|line| !EXPECTED.iter().any(|(text, _because)| line.contains(text)))
+        .filter(|line| !EXPECTED.iter().any(|(text, _reason)| line.contains(text)))
         .collect()
 }
 

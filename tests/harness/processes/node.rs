@@ -16,7 +16,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The number of bytes from the end of a log that a report shows.
+/// The size of the log tail included in reports.
 const TAIL_BYTES: u64 = 1_500;
 
 /// The addresses of a node.
@@ -48,7 +48,7 @@ pub(crate) struct Node {
     pub(crate) log_path: PathBuf,
     initial_cluster: String,
     child: Option<Child>,
-    /// Set once `child` has been reaped. From then on, its id may belong to another process.
+    /// Set once `child` has been reaped, at which point its PID may be reused.
     exit_status: Option<ExitStatus>,
 }
 
@@ -72,7 +72,7 @@ impl Node {
         members.into_iter().map(node).collect()
     }
 
-    /// Returns the arguments with which the `roster` binary runs this node.
+    /// Returns the `roster` command-line arguments for this node.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let Addresses {
             client,
@@ -106,12 +106,12 @@ impl Node {
         self.child.as_ref().map(Pid::from_child)
     }
 
-    /// Returns whether the process exists, even if it is paused.
+    /// Returns true if the process is alive, even if it is paused.
     pub(crate) fn is_running(&mut self) -> bool {
         self.child.is_some() && self.exit_status().is_none()
     }
 
-    /// Returns the exit status if the process has exited without [`Node::kill`].
+    /// Returns the exit status, or `None` if the process is still running or was stopped by [`Node::kill`].
     pub(crate) fn exit_status(&mut self) -> Option<ExitStatus> {
         self.exit_status = self.child.as_mut()?.try_wait().ok()?;
         self.exit_status
@@ -139,16 +139,16 @@ impl Node {
         }
     }
 
-    /// Hands the process over to the caller. The node then counts as stopped.
+    /// Transfers ownership of the process to the caller. The node is then treated as stopped.
     pub(crate) fn take_child(&mut self) -> Option<Child> {
         self.child.take()
     }
 
     /// Returns the number of open file descriptors.
     pub(crate) fn open_files(&self) -> u64 {
-        let folder = self.try_pid().map(|pid| format!("/proc/{}/fd", pid.as_raw_nonzero()));
-        folder
-            .and_then(|folder| fs::read_dir(folder).ok())
+        let fd_dir = self.try_pid().map(|pid| format!("/proc/{}/fd", pid.as_raw_nonzero()));
+        fd_dir
+            .and_then(|fd_dir| fs::read_dir(fd_dir).ok())
             .map_or(0, |open| open.count() as u64)
     }
 
@@ -172,7 +172,7 @@ impl Node {
         fs::metadata(&self.log_path).map_or(0, |metadata| metadata.len())
     }
 
-    /// Returns the log from a byte offset on.
+    /// Returns the log starting at a byte offset.
     pub(crate) fn log_since(&self, offset: u64) -> String {
         let log = fs::read(&self.log_path).unwrap_or_default();
         let start = usize::try_from(offset).map_or(log.len(), |start| start.min(log.len()));

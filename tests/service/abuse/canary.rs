@@ -29,7 +29,7 @@ pub(crate) struct Canary {
 /// The measurements of one client.
 #[derive(Default)]
 struct NodeStats {
-    waited: Vec<Duration>,
+    latencies: Vec<Duration>,
     failed: Vec<String>,
 }
 
@@ -62,16 +62,16 @@ impl Canary {
         let mut all = NodeStats::default();
         for task in self.tasks {
             let stats = task.await.expect("the task doesn't panic");
-            all.waited.extend(stats.waited);
+            all.latencies.extend(stats.latencies);
             all.failed.extend(stats.failed);
         }
-        all.waited.sort_unstable();
-        let at = |part: usize| all.waited[(all.waited.len() - 1) * part / 100];
+        all.latencies.sort_unstable();
+        let percentile = |percent: usize| all.latencies[(all.latencies.len() - 1) * percent / 100];
         CanaryStats {
-            calls: all.waited.len(),
-            median: at(50),
-            p99: at(99),
-            longest: at(100),
+            calls: all.latencies.len(),
+            median: percentile(50),
+            p99: percentile(99),
+            longest: percentile(100),
             failed: all.failed,
         }
     }
@@ -137,7 +137,7 @@ impl NodeStats {
         started_at: Instant,
         response: Result<Response<T>, Status>,
     ) -> Option<T> {
-        self.waited.push(started_at.elapsed());
+        self.latencies.push(started_at.elapsed());
         match response {
             Ok(response) => Some(response.into_inner()),
             Err(status) => {

@@ -1,5 +1,5 @@
-//! Floods of connections to a node with a low file descriptor limit. If the database can't open its next file, the node
-//! stops. If other nodes can't connect, the node drops out of the cluster.
+//! Connection floods against a node with a low file descriptor limit. The node must keep descriptors in reserve: it
+//! would exit if the database couldn't open a file, and drop out of the cluster if its peers couldn't connect.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,25 +9,25 @@ use tokio::time::Instant;
 use super::{canary::Canary, frames::RawConnection};
 use crate::harness::processes::{Cluster, TIMEOUT};
 
-/// The file descriptor limit. It suffices for the database, the connections between nodes and some clients.
+/// The file descriptor limit: enough for the database, peer connections and a few clients.
 const FILES_MAX: u32 = 512;
 /// The duration of the flood of silent connections.
 const FLOOD_DURATION: Duration = Duration::from_secs(12);
 /// The number of client connections, which exceeds `FILES_MAX`.
 const CONNECTIONS: usize = 2_000;
 
-/// Opens connections that start HTTP/2 and then only answer pings. Closed connections are opened again.
+/// Opens HTTP/2 connections that only acknowledge pings, and reconnects whenever one is closed.
 async fn flood_with_pings(address: SocketAddr, duration: Duration) {
-    let one = async || {
-        let until = Instant::now() + duration;
-        while Instant::now() < until {
+    let run_client = async || {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline {
             if let Ok(mut connection) = RawConnection::open_http2(address).await {
-                connection.until_closed(true, until - Instant::now()).await;
+                connection.until_closed(true, deadline - Instant::now()).await;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    join_all((0..CONNECTIONS).map(|_| one())).await;
+    join_all((0..CONNECTIONS).map(|_| run_client())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,7 +42,7 @@ async fn client_flood_leaves_enough_files_for_node() {
     let canary = Canary::start(&cluster).await;
     let at = cluster.leader().await;
     let client: SocketAddr = cluster.nodes[at].addresses.client;
-    let pressing = tokio::spawn(flood_with_pings(client, Duration::from_secs(4)));
+    let flood = tokio::spawn(flood_with_pings(client, Duration::from_secs(4)));
 
     tokio::time::sleep(Duration::from_millis(500)).await;
     let open = std::fs::read_dir(format!("/proc/{}/fd", cluster.nodes[at].pid()))
@@ -53,12 +53,12 @@ async fn client_flood_leaves_enough_files_for_node() {
         open < 400,
         "{open} of {FILES_MAX} files are open, so the node has too few left"
     );
-    pressing.await.expect("the task doesn't panic");
-    let seen = canary.stop().await;
-    println!("{open} of {FILES_MAX} files open; canary: {seen:?}");
-    assert!(seen.failed.len() * 10 < seen.calls, "{:#?}", seen.failed);
+    flood.await.expect("the task doesn't panic");
+    let stats = canary.stop().await;
+    println!("{open} of {FILES_MAX} files open; canary: {stats:?}");
+    assert!(stats.failed.len() * 10 < stats.calls, "{:#?}", stats.failed);
 
-    let until = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     while cluster.nodes[at]
         .registry()
         .await
@@ -67,7 +67,7 @@ async fn client_flood_leaves_enough_files_for_node() {
         .is_err()
     {
         assert!(
-            Instant::now() < until,
+            Instant::now() < deadline,
             "the node accepts no new client\n{}",
             cluster.logs()
         );
@@ -81,18 +81,18 @@ async fn node_rejoins_during_flood_of_silent_connections() {
     let at = cluster.leader().await;
     let other = (at + 1) % 3;
     let peer: SocketAddr = cluster.nodes[at].addresses.peer;
-    // They occupy all peer connections until the node closes them, and then connect again.
+    // Exhaust the peer connection limit with silent connections, reconnecting whenever the node closes one.
     let silent = tokio::spawn(async move {
-        let one = async || {
-            let until = Instant::now() + FLOOD_DURATION;
-            while Instant::now() < until {
+        let run_client = async || {
+            let deadline = Instant::now() + FLOOD_DURATION;
+            while Instant::now() < deadline {
                 if let Ok(mut connection) = RawConnection::open(peer).await {
                     connection.until_closed(false, FLOOD_DURATION).await;
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         };
-        join_all((0..200).map(|_| one())).await;
+        join_all((0..200).map(|_| run_client())).await;
     });
     tokio::time::sleep(Duration::from_millis(500)).await;
     cluster.nodes[other].kill();

@@ -1,4 +1,4 @@
-//! Clients that send far too much.
+//! Clients that flood the node with traffic.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -24,83 +24,86 @@ pub(super) const ABUSES: &[Abuse] = &[
     Abuse {
         name: "rapid resets",
         ports: BOTH,
-        grows_mib: 64,
+        max_growth_mib: 64,
         run: |target| rapid_resets(target).boxed(),
     },
     Abuse {
         name: "endless continuations",
         ports: BOTH,
-        grows_mib: 32,
+        max_growth_mib: 32,
         run: |target| continuations(target).boxed(),
     },
     Abuse {
         name: "pings and settings whose acknowledgements are never read",
         ports: BOTH,
-        grows_mib: 64,
+        max_growth_mib: 64,
         run: |target| pings_and_settings(target).boxed(),
     },
     Abuse {
         name: "huge headers, and too many headers",
         ports: BOTH,
-        grows_mib: 64,
+        max_growth_mib: 64,
         run: |target| giant_headers(target).boxed(),
     },
     Abuse {
         name: "requests that aren't gRPC",
         ports: BOTH,
-        grows_mib: 32,
+        max_growth_mib: 32,
         run: |target| invalid_calls(target).boxed(),
     },
     Abuse {
         name: "messages marked as compressed",
         ports: BOTH,
-        grows_mib: 32,
+        max_growth_mib: 32,
         run: |target| compressed_messages(target).boxed(),
     },
     Abuse {
         name: "10,000 renewals in each message, as fast as they are answered",
         ports: CLIENT,
-        grows_mib: 192,
+        max_growth_mib: 192,
         run: |target| renewals(target).boxed(),
     },
 ];
 
-/// Sends `first`, and then `again` until the time is up. Opens a new connection whenever the node closes one. Returns
+/// Sends `first`, then the output of `next_frames` in a loop for the target's duration, reconnecting as needed. Returns
 /// the number of connections that the node closed.
-async fn flood(target: Target, first: &[u8], again: impl Fn(u32) -> Vec<u8>) -> usize {
-    let until = Instant::now() + target.lasts;
-    let mut cut = 0;
-    while Instant::now() < until {
+async fn flood(target: Target, first: &[u8], next_frames: impl Fn(u32) -> Vec<u8>) -> usize {
+    let deadline = Instant::now() + target.duration;
+    let mut closed = 0;
+    while Instant::now() < deadline {
         let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
-            cut += 1;
+            closed += 1;
             continue;
         };
-        let mut turn = 0;
+        let mut round = 0;
         let mut sent = wire.send(first).await;
-        while sent.is_ok() && Instant::now() < until {
-            sent = wire.send(&again(turn)).await;
-            turn += 1;
+        while sent.is_ok() && Instant::now() < deadline {
+            sent = wire.send(&next_frames(round)).await;
+            round += 1;
         }
-        cut += usize::from(wire.until_closed(false, Duration::from_millis(500)).await != Ended::Open);
+        closed += usize::from(wire.until_closed(false, Duration::from_millis(500)).await != Ended::Open);
     }
-    cut
+    closed
 }
 
 /// Opens streams and resets them before they are served (CVE-2023-44487).
 async fn rapid_resets(target: Target) {
     let block = call(target.method(), &[]);
-    let one = || {
-        flood(target, &[], |turn| {
+    let run_client = || {
+        flood(target, &[], |round| {
             (0..500)
                 .flat_map(|at| {
-                    let stream = (turn * 500 + at) * 2 + 1;
+                    let stream = (round * 500 + at) * 2 + 1;
                     [headers(stream, END_HEADERS, &block), reset(stream)].concat()
                 })
                 .collect()
         })
     };
-    let cut = join_all((0..CONNECTIONS).map(|_| one())).await;
-    assert!(!cut.contains(&0), "the node never closed a flood of resets: {cut:?}");
+    let closed = join_all((0..CONNECTIONS).map(|_| run_client())).await;
+    assert!(
+        !closed.contains(&0),
+        "the node never closed a flood of resets: {closed:?}"
+    );
 }
 
 /// Sends header blocks that never end, in empty and in full frames (CVE-2024-27316 and similar).
@@ -110,10 +113,10 @@ async fn continuations(target: Target) {
     let empty = || flood(target, &begin, |_| continuation(1, 0, &[]).repeat(1_000));
     let filler = field("x-filler", &"f".repeat(4_000));
     let full = || flood(target, &begin, |_| continuation(1, 0, &filler).repeat(10));
-    let cut = join_all([empty().boxed(), full().boxed(), empty().boxed(), full().boxed()]).await;
+    let closed = join_all([empty().boxed(), full().boxed(), empty().boxed(), full().boxed()]).await;
     assert!(
-        !cut.contains(&0),
-        "the node never closed a flood of continuations: {cut:?}"
+        !closed.contains(&0),
+        "the node never closed a flood of continuations: {closed:?}"
     );
 }
 
@@ -121,14 +124,14 @@ async fn pings_and_settings(target: Target) {
     let pings = || flood(target, &[], |_| ping().repeat(1_000));
     // Acknowledgements of pings that the node never sent. An HTTP/2 library may log each of them.
     let responses = || flood(target, &[], |_| pong().repeat(1_000));
-    let again = || {
-        flood(target, &[], |turn| {
-            [settings(&[]), initial_window(turn)].concat().repeat(500)
+    let settings_flood = || {
+        flood(target, &[], |round| {
+            [settings(&[]), initial_window(round)].concat().repeat(500)
         })
     };
     join_all([
         pings().boxed(),
-        again().boxed(),
+        settings_flood().boxed(),
         responses().boxed(),
         responses().boxed(),
     ])
@@ -136,9 +139,9 @@ async fn pings_and_settings(target: Target) {
 }
 
 async fn giant_headers(target: Target) {
-    let until = Instant::now() + target.lasts;
-    let one = async || {
-        while Instant::now() < until {
+    let deadline = Instant::now() + target.duration;
+    let run_client = async || {
+        while Instant::now() < deadline {
             let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
                 return;
             };
@@ -154,12 +157,12 @@ async fn giant_headers(target: Target) {
                     sent.extend(continuation(stream, flags(pieces.peek().is_none()), chunk));
                 }
                 // The node may close the connection at any time.
-                let _refused = wire.send(&sent).await;
+                let _ignored = wire.send(&sent).await;
             }
             wire.until_closed(false, Duration::from_millis(50)).await;
         }
     };
-    join_all((0..CONNECTIONS).map(|_| one())).await;
+    join_all((0..CONNECTIONS).map(|_| run_client())).await;
 }
 
 /// Sends other protocols, other content types, and garbage.
@@ -170,7 +173,7 @@ async fn invalid_calls(target: Target) {
     for at in 0..2_000 {
         write!(long, "X-{at}: y\r\n").expect("writing to a string can't fail");
     }
-    let openings: Vec<Vec<u8>> = vec![
+    let payloads: Vec<Vec<u8>> = vec![
         tls,
         long.into_bytes(),
         b"GET /../../etc/passwd HTTP/1.1\r\nHost: n\r\n\r\n".to_vec(),
@@ -183,12 +186,12 @@ async fn invalid_calls(target: Target) {
         [PREFACE, &headers(2, END_HEADERS, &call(target.method(), &[]))].concat(),
         vec![0; 100_000],
     ];
-    for opening in openings {
+    for payload in payloads {
         let Ok(mut wire) = RawConnection::open(target.address).await else {
             continue;
         };
         // The node may close the connection before everything is sent.
-        let _refused = wire.send(&opening).await;
+        let _ignored = wire.send(&payload).await;
         wire.text(Duration::from_millis(200)).await;
     }
     for kind in [
@@ -226,7 +229,7 @@ fn gzip_message() -> Vec<u8> {
     bytes
 }
 
-/// A node that never decompresses requests is safe from decompression bombs.
+/// Rejecting compressed requests protects the node from decompression bombs.
 #[tokio::test(flavor = "multi_thread")]
 async fn compressed_request_is_rejected() {
     let cluster = Cluster::start(1).await;
@@ -244,14 +247,14 @@ async fn compressed_request_is_rejected() {
 
 /// Sends messages that are marked as compressed. The node must reject them without trying to decompress them.
 async fn compressed_messages(target: Target) {
-    let until = Instant::now() + target.lasts;
-    while Instant::now() < until {
+    let deadline = Instant::now() + target.duration;
+    while Instant::now() < deadline {
         for encoding in ["gzip", "deflate", "zstd", "identity", "br"] {
             let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
                 return;
             };
             let block = call(target.method(), &[("grpc-encoding", encoding)]);
-            // A message that claims to have 4 GiB. The node must not allocate memory for it.
+            // The length prefix claims 4 GiB, which the node must not allocate.
             let claimed = [0, 0xff, 0xff, 0xff, 0xff, 1, 2, 3];
             let bytes_to_send = [
                 headers(1, END_HEADERS, &block),
@@ -260,15 +263,15 @@ async fn compressed_messages(target: Target) {
                 data(3, 0, &claimed),
             ];
             // The node may close the connection.
-            let _refused = wire.send(&bytes_to_send.concat()).await;
+            let _ignored = wire.send(&bytes_to_send.concat()).await;
             wire.until_closed(true, Duration::from_millis(20)).await;
         }
     }
 }
 
-/// Renews leases that don't exist, which the node must answer as well.
+/// Floods the node with renewals of nonexistent leases. Every request must still get a response.
 async fn renewals(target: Target) {
-    let one = async |from: i64| {
+    let run_client = async |from: i64| {
         let endpoint = format!("http://{}", target.address);
         let channel = Channel::from_shared(endpoint)
             .expect("a valid URL")
@@ -283,10 +286,10 @@ async fn renewals(target: Target) {
             .expect("the stream opens")
             .into_inner();
         let lease_ids: Vec<i64> = (from..from + 10_000).collect();
-        let until = Instant::now() + target.lasts;
+        let deadline = Instant::now() + target.duration;
         let sending = tokio::spawn(async move {
             let mut seq = 0;
-            while Instant::now() < until {
+            while Instant::now() < deadline {
                 let lease_ids = lease_ids.clone();
                 if send.send(RenewRequest { seq, lease_ids }).await.is_err() {
                     return seq;
@@ -303,6 +306,6 @@ async fn renewals(target: Target) {
         assert_eq!(sending.await.expect("the task doesn't panic"), answered);
         answered
     };
-    let counts = join_all((0..2).map(|at| one(at * 10_000 + 1))).await;
+    let counts = join_all((0..2).map(|at| run_client(at * 10_000 + 1))).await;
     assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
 }

@@ -1,4 +1,4 @@
-//! An HTTP/2 client that sends single frames, including some that RFC 9113 forbids and no library would send.
+//! A frame-level HTTP/2 client. Unlike a library, it can send frames that violate RFC 9113.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -41,7 +41,7 @@ pub(crate) fn settings(values: &[(u16, u32)]) -> Vec<u8> {
     frame(SETTINGS, 0, 0, &payload)
 }
 
-/// Returns settings that limit how much of each response the other end may send before it receives a WINDOW_UPDATE.
+/// Returns a SETTINGS frame that sets the initial flow-control window of each stream.
 pub(crate) fn initial_window(bytes: u32) -> Vec<u8> {
     settings(&[(INITIAL_WINDOW_SIZE, bytes)])
 }
@@ -106,21 +106,21 @@ fn integer(value: usize) -> Vec<u8> {
 }
 
 /// Returns the header block of a call.
-pub(crate) fn call(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
+pub(crate) fn call(path: &str, extra_headers: &[(&str, &str)]) -> Vec<u8> {
     let mut block = vec![0x83, 0x86]; // :method POST, :scheme http
     block.extend(field(":path", path));
     block.extend(field(":authority", "n"));
     block.extend(field("te", "trailers"));
-    if !more.iter().any(|(name, _)| *name == "content-type") {
+    if !extra_headers.iter().any(|(name, _)| *name == "content-type") {
         block.extend(field("content-type", "application/grpc"));
     }
-    for (name, value) in more {
+    for (name, value) in extra_headers {
         block.extend(field(name, value));
     }
     block
 }
 
-/// The state of a connection after waiting for its end.
+/// The result of waiting for a connection to close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ended {
     /// The other end sent GOAWAY with this error code.
@@ -158,7 +158,7 @@ impl RawConnection {
         sent.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Reads until the other end closes the connection, but not longer than `timeout`.
+    /// Reads until the other end closes the connection or `timeout` elapses.
     pub(crate) async fn until_closed(&mut self, acknowledge_pings: bool, timeout: Duration) -> Ended {
         let mut error_code = None;
         let reading = async {
@@ -204,10 +204,10 @@ impl RawConnection {
         Some((head[3], head[4], payload))
     }
 
-    /// Reads text until the other end closes the connection, but not longer than `timeout`.
+    /// Reads text until the other end closes the connection or `timeout` elapses.
     pub(crate) async fn text(&mut self, timeout: Duration) -> String {
         let mut text = Vec::new();
-        // After a timeout, `text` contains what has arrived.
+        // On timeout, return whatever has been read so far.
         let _elapsed = tokio::time::timeout(timeout, self.read.read_to_end(&mut text)).await;
         String::from_utf8_lossy(&text).into_owned()
     }

@@ -1,9 +1,9 @@
-//! Tests of abuse of both ports of a real node: connections that are idle, slow, or send far too much. For each kind of
-//! abuse, the node's memory must stay within a limit, its file descriptors must be released, its log must stay short,
-//! and no election may start. Meanwhile, a well-behaved client must be served on every node.
+//! Abuses both ports of a real node with idle, slow and flooding connections. In each case, the node must keep its
+//! memory and log volume bounded and release its file descriptors, and no election may occur. A well-behaved client
+//! (the canary) must be served on every node throughout.
 //!
-//! `ROSTER_ABUSE_S` sets the duration of each flood in seconds (1 by default). `ROSTER_ABUSE` selects abuses by a part
-//! of their name.
+//! `ROSTER_ABUSE_S` sets the duration of each flood in seconds (default 1). `ROSTER_ABUSE` runs only the scenarios
+//! whose name contains the given string.
 
 mod canary;
 mod files;
@@ -32,11 +32,10 @@ use crate::harness::processes::{Cluster, Node, TIMEOUT, resident_kib};
 const LOG_LINES_PER_S_MAX: f64 = 20.0;
 /// The maximum p99 latency of the canary's calls, if the machine isn't busy.
 const P99_MAX: Duration = Duration::from_secs(2);
-/// If the canary's p99 latency exceeds this without any abuse, the machine is busy with other things.
+/// The machine is considered busy if the canary's baseline p99 latency exceeds this.
 const BUSY_P99: Duration = Duration::from_millis(50);
-/// The number of additional file descriptors that may be open after an abuse, because connections between nodes come
-/// and go.
-const DESCRIPTORS_LEFT_MAX: u64 = 20;
+/// Tolerance of the file descriptor leak check, since the number of peer connections fluctuates.
+const FD_LEAK_TOLERANCE: u64 = 20;
 
 /// A port of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +49,7 @@ struct Abuse {
     name: &'static str,
     ports: &'static [Port],
     /// The maximum growth of the node's memory, in MiB.
-    grows_mib: u64,
+    max_growth_mib: u64,
     run: fn(Target) -> BoxFuture<'static, ()>,
 }
 
@@ -62,7 +61,7 @@ const CLIENT: &[Port] = &[Port::Client];
 struct Target {
     port: Port,
     address: SocketAddr,
-    lasts: Duration,
+    duration: Duration,
 }
 
 impl Target {
@@ -116,13 +115,24 @@ async fn measure_baseline(cluster: &Cluster) -> CanaryStats {
 }
 
 /// Abuses a node, checks the limits and returns a summary.
-async fn run_abuse(cluster: &Cluster, at: usize, abuse: &Abuse, port: Port, lasts: Duration, is_busy: bool) -> String {
+async fn run_abuse(
+    cluster: &Cluster,
+    at: usize,
+    abuse: &Abuse,
+    port: Port,
+    duration: Duration,
+    is_busy: bool,
+) -> String {
     let node = &cluster.nodes[at];
     let address = match port {
         Port::Client => node.addresses.client,
         Port::Peer => node.addresses.peer,
     };
-    let target = Target { port, address, lasts };
+    let target = Target {
+        port,
+        address,
+        duration,
+    };
     let (before, term_before) = (Usage::of(node), term(node).await);
     let canary = Canary::start(cluster).await;
     let peak_kib = Arc::new(AtomicU64::new(0));
@@ -148,7 +158,7 @@ async fn run_abuse(cluster: &Cluster, at: usize, abuse: &Abuse, port: Port, last
         stats.longest,
     );
     assert!(
-        grown_mib <= abuse.grows_mib,
+        grown_mib <= abuse.max_growth_mib,
         "{} ({port:?} port): {grown_mib} MiB",
         abuse.name
     );
@@ -163,17 +173,17 @@ async fn run_abuse(cluster: &Cluster, at: usize, abuse: &Abuse, port: Port, last
         abuse.name,
         node.log()
     );
-    let until = Instant::now() + TIMEOUT;
-    while Usage::of(node).descriptors > before.descriptors + DESCRIPTORS_LEFT_MAX {
+    let deadline = Instant::now() + TIMEOUT;
+    while Usage::of(node).descriptors > before.descriptors + FD_LEAK_TOLERANCE {
         let now = Usage::of(node).descriptors;
         assert!(
-            Instant::now() < until,
+            Instant::now() < deadline,
             "{} ({port:?} port): {now} descriptors are still open",
             abuse.name
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    // On a busy machine, the canary's latencies and failures prove nothing.
+    // Skip these checks on a busy machine, where unrelated load can cause slow calls, failures and elections.
     if !is_busy {
         assert!(stats.failed.is_empty(), "{line}\n{:#?}", stats.failed);
         assert!(stats.p99 <= P99_MAX, "{line}");
@@ -185,14 +195,14 @@ async fn run_abuse(cluster: &Cluster, at: usize, abuse: &Abuse, port: Port, last
 #[tokio::test(flavor = "multi_thread")]
 async fn well_behaved_clients_are_served_during_abuse() {
     let seconds = env::var("ROSTER_ABUSE_S").map_or(1, |text| text.parse().expect("ROSTER_ABUSE_S is a number"));
-    let lasts = Duration::from_secs(seconds);
-    let only = env::var("ROSTER_ABUSE").unwrap_or_default();
+    let duration = Duration::from_secs(seconds);
+    let name_filter = env::var("ROSTER_ABUSE").unwrap_or_default();
     let cluster = Cluster::start(3).await;
     let at = cluster.leader().await;
-    let quiet = measure_baseline(&cluster).await;
-    let is_busy = quiet.p99 > BUSY_P99;
+    let baseline = measure_baseline(&cluster).await;
+    let is_busy = baseline.p99 > BUSY_P99;
     println!(
-        "at rest: {quiet:?}{}",
+        "at rest: {baseline:?}{}",
         if is_busy {
             "; this machine is busy, so latencies and failures aren't checked"
         } else {
@@ -200,8 +210,8 @@ async fn well_behaved_clients_are_served_during_abuse() {
         }
     );
     for abuse in idle::ABUSES.iter().chain(slow::ABUSES).chain(flood::ABUSES) {
-        for &port in abuse.ports.iter().filter(|_| abuse.name.contains(&only)) {
-            println!("{}", run_abuse(&cluster, at, abuse, port, lasts, is_busy).await);
+        for &port in abuse.ports.iter().filter(|_| abuse.name.contains(&name_filter)) {
+            println!("{}", run_abuse(&cluster, at, abuse, port, duration, is_busy).await);
         }
     }
 }

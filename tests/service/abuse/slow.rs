@@ -18,45 +18,45 @@ use super::{
 };
 use crate::support::list_all;
 
-/// The time after which the node must have closed a connection with incomplete headers. Such a connection can't answer
-/// pings.
-const HEADERS_MAX: Duration = Duration::from_secs(20);
+/// The node must close a connection with incomplete headers within this time, because a client can't acknowledge pings
+/// in the middle of a header block.
+const HEADERS_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) const ABUSES: &[Abuse] = &[
     Abuse {
         name: "headers byte by byte",
         ports: BOTH,
-        grows_mib: 32,
+        max_growth_mib: 32,
         run: |target| slow_headers(target).boxed(),
     },
     Abuse {
         name: "messages byte by byte",
         ports: BOTH,
-        grows_mib: 64,
+        max_growth_mib: 64,
         run: |target| slow_messages(target).boxed(),
     },
     Abuse {
         name: "unread responses behind closed, shrunk and slowly opened windows",
         ports: CLIENT,
-        grows_mib: 192,
-        run: |target| shut_windows(target).boxed(),
+        max_growth_mib: 192,
+        run: |target| closed_windows(target).boxed(),
     },
     Abuse {
         name: "watches that are never read",
         ports: CLIENT,
-        grows_mib: 128,
+        max_growth_mib: 128,
         run: |target| unread_watches(target).boxed(),
     },
     Abuse {
         name: "renewals whose responses are never read",
         ports: CLIENT,
-        grows_mib: 192,
+        max_growth_mib: 192,
         run: |target| unread_renewals(target).boxed(),
     },
 ];
 
 async fn slow_headers(target: Target) {
-    let one = async || {
+    let run_client = async || {
         let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
             return Ended::Closed;
         };
@@ -65,8 +65,8 @@ async fn slow_headers(target: Target) {
         if wire.send(&headers(1, 0, begin)).await.is_err() {
             return Ended::Closed;
         }
-        let until = Instant::now() + HEADERS_MAX;
-        for byte in rest.iter().take_while(|_| Instant::now() < until) {
+        let deadline = Instant::now() + HEADERS_TIMEOUT;
+        for byte in rest.iter().take_while(|_| Instant::now() < deadline) {
             if wire.send(&continuation(1, 0, &[*byte])).await.is_err() {
                 return Ended::Closed;
             }
@@ -77,12 +77,12 @@ async fn slow_headers(target: Target) {
         }
         Ended::Open
     };
-    let ended = join_all((0..50).map(|_| one())).await;
+    let ended = join_all((0..50).map(|_| run_client())).await;
     assert!(ended.iter().all(|ended| *ended != Ended::Open), "{ended:?}");
 }
 
 async fn slow_messages(target: Target) {
-    let one = async || {
+    let run_client = async || {
         let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
             return;
         };
@@ -91,21 +91,21 @@ async fn slow_messages(target: Target) {
             .flat_map(|at| [headers(at * 2 + 1, END_HEADERS, &block), data(at * 2 + 1, 0, &[0])].concat())
             .collect();
         // If this fails, the next `send` fails, too.
-        let _refused = wire.send(&opened).await;
-        let until = Instant::now() + target.lasts;
-        while Instant::now() < until && wire.send(&data(1, 0, &[0])).await.is_ok() {
+        let _ignored = wire.send(&opened).await;
+        let deadline = Instant::now() + target.duration;
+        while Instant::now() < deadline && wire.send(&data(1, 0, &[0])).await.is_ok() {
             if wire.until_closed(true, Duration::from_millis(100)).await != Ended::Open {
                 return;
             }
         }
     };
-    join_all((0..50).map(|_| one())).await;
+    join_all((0..50).map(|_| run_client())).await;
 }
 
-async fn shut_windows(target: Target) {
+async fn closed_windows(target: Target) {
     let list = message(&list_all().encode_to_vec());
     let block = call("/roster.v1.Registry/List", &[]);
-    let ask = |streams: std::ops::Range<u32>| -> Vec<u8> {
+    let list_requests = |streams: std::ops::Range<u32>| -> Vec<u8> {
         streams
             .flat_map(|at| {
                 let stream = at * 2 + 1;
@@ -113,35 +113,35 @@ async fn shut_windows(target: Target) {
             })
             .collect()
     };
-    let one = async |shrunk: bool| {
+    let run_client = async |shrunk: bool| {
         let mut wire = RawConnection::open_http2(target.address)
             .await
             .expect("the node accepts connections");
         if !shrunk {
             wire.send(&initial_window(0)).await.expect("the connection is open");
         }
-        wire.send(&ask(0..200)).await.expect("the connection is open");
+        wire.send(&list_requests(0..200)).await.expect("the connection is open");
         if shrunk {
-            // This makes the open windows negative.
+            // Shrinking the initial window drives the windows of open streams negative.
             wire.send(&initial_window(1)).await.expect("the connection is open");
         }
-        let until = Instant::now() + target.lasts;
-        while Instant::now() < until {
-            let nudges: Vec<u8> = (0..200_u32).flat_map(|at| window_update(at * 2 + 1, 1)).collect();
-            if wire.send(&nudges).await.is_err()
+        let deadline = Instant::now() + target.duration;
+        while Instant::now() < deadline {
+            let updates: Vec<u8> = (0..200_u32).flat_map(|at| window_update(at * 2 + 1, 1)).collect();
+            if wire.send(&updates).await.is_err()
                 || wire.until_closed(true, Duration::from_millis(50)).await != Ended::Open
             {
                 return;
             }
         }
         // An increment of 0 is invalid, and so is a window above 2^31 - 1.
-        let _refused = wire
+        let _ignored = wire
             .send(&[window_update(0, 0), window_update(0, 0x7fff_ffff)].concat())
             .await;
         let ended = wire.until_closed(false, Duration::from_secs(20)).await;
         assert_ne!(ended, Ended::Open, "the node accepted an invalid window");
     };
-    join_all((0..20).map(|at| one(at % 2 == 0))).await;
+    join_all((0..20).map(|at| run_client(at % 2 == 0))).await;
 }
 
 async fn unread_watches(target: Target) {
@@ -155,7 +155,7 @@ async fn unread_watches(target: Target) {
     };
     let watch = message(&watch.encode_to_vec());
     let block = call("/roster.v1.Registry/Watch", &[]);
-    let one = async || {
+    let run_client = async || {
         let mut wire = RawConnection::open_http2(target.address)
             .await
             .expect("the node accepts connections");
@@ -166,14 +166,14 @@ async fn unread_watches(target: Target) {
             })
             .collect();
         wire.send(&opened).await.expect("the connection is open");
-        // The canary changes what these clients watch, and they never read.
-        tokio::time::sleep(target.lasts * 2).await;
+        // The canary's writes generate watch events, which these clients never read.
+        tokio::time::sleep(target.duration * 2).await;
     };
-    join_all((0..4).map(|_| one())).await;
+    join_all((0..4).map(|_| run_client())).await;
 }
 
 async fn unread_renewals(target: Target) {
-    let one = async || {
+    let run_client = async || {
         let endpoint = format!("http://{}", target.address);
         let channel = Channel::from_shared(endpoint)
             .expect("a valid URL")
@@ -183,7 +183,7 @@ async fn unread_renewals(target: Target) {
         let (send, receive) = tokio::sync::mpsc::channel(1);
         let mut leases = LeasesClient::new(channel);
         // The stream stays open, but is never read.
-        let _answers = leases
+        let _responses = leases
             .keep_alive(ReceiverStream::new(receive))
             .await
             .expect("the stream opens");
@@ -198,11 +198,11 @@ async fn unread_renewals(target: Target) {
                 count += 1;
             }
         };
-        // The node stops reading requests while its responses aren't read.
-        let _held_up = tokio::time::timeout(target.lasts * 2, sending).await;
+        // Expect a timeout: the node applies backpressure while its responses go unread.
+        let _timed_out = tokio::time::timeout(target.duration * 2, sending).await;
         count
     };
-    let counts = join_all((0..8).map(|_| one())).await;
+    let counts = join_all((0..8).map(|_| run_client())).await;
     assert!(
         counts.iter().all(|count| (1..1_000).contains(count)),
         "the node read {counts:?} messages"

@@ -1,5 +1,5 @@
-//! Sends every request of the API with every field at and beyond its limits to real nodes. A rejected request must
-//! change nothing, and the error must name the field. No request may break a connection or a node.
+//! Boundary tests for every field of every API request, run against real nodes. A rejected request must change nothing,
+//! and its error must name the field. No request may break a connection or crash a node.
 
 mod peer;
 mod raw;
@@ -28,43 +28,44 @@ use crate::{
 /// A lease that exists before each request.
 const LEASE: i64 = (1 << 62) + 7;
 
-/// The placeholder for the id of the existing instance in valid requests. Both have the same length.
-const SOME_ID: &str = "id-SOMEID";
+/// Stands in for the existing instance's id in encoded requests. Must be the same length as a real id.
+const ID_PLACEHOLDER: &str = "id-SOMEID";
 
-/// Replaces the placeholder in an encoded message by an id.
+/// Replaces the placeholder in an encoded message with `id`.
 fn with_id(mut message: Vec<u8>, id: &str) -> Vec<u8> {
     while let Some(at) = message
-        .windows(SOME_ID.len())
-        .position(|part| part == SOME_ID.as_bytes())
+        .windows(ID_PLACEHOLDER.len())
+        .position(|part| part == ID_PLACEHOLDER.as_bytes())
     {
-        message[at..at + SOME_ID.len()].copy_from_slice(id.as_bytes());
+        message[at..at + ID_PLACEHOLDER.len()].copy_from_slice(id.as_bytes());
     }
     message
 }
 
 /// The registry under test. Before each request, it contains one instance and one lease.
-struct World {
+struct Fixture {
     channel: Channel,
     registry: RegistryClient<Channel>,
     leases: LeasesClient<Channel>,
     revision: i64,
-    /// The number of the existing instance. It changes each time, because a Deregister may leave a fence.
+    /// Numeric suffix of the existing instance's id. Incremented on every reset, because a Deregister may leave a
+    /// fence.
     id: u32,
 }
 
-impl World {
+impl Fixture {
     async fn at(node: &Node) -> Self {
         let channel = Channel::from_shared(node.url()).expect("a valid URL").connect().await;
         let channel = channel.expect("the node accepts connections");
-        let mut world = Self {
+        let mut fixture = Self {
             registry: RegistryClient::new(channel.clone()),
             leases: LeasesClient::new(channel.clone()),
             channel,
             revision: 0,
             id: 0,
         };
-        world.reset().await;
-        world
+        fixture.reset().await;
+        fixture
     }
 
     /// Removes everything, and then creates one permanent instance and one lease.
@@ -98,8 +99,8 @@ impl World {
         };
         self.leases.grant_lease(grant).await.expect("the grant succeeds");
         self.id += 1;
-        let there = record("there", &self.present_id(), 10);
-        put(&mut self.registry, there).await;
+        let existing = record("there", &self.current_id(), 10);
+        put(&mut self.registry, existing).await;
         self.revision = self.current_revision().await;
     }
 
@@ -115,7 +116,7 @@ impl World {
             .expect("the settings can be changed");
     }
 
-    fn present_id(&self) -> String {
+    fn current_id(&self) -> String {
         format!("id-{:06}", self.id)
     }
 
@@ -156,21 +157,21 @@ fn dynamic(descriptor: &MessageDescriptor, message: &impl Message) -> DynamicMes
 
 /// Returns a valid request for a method. It sets all fields that depend on each other, so that a variant has only one
 /// invalid field.
-fn good(method: &MethodDescriptor) -> DynamicMessage {
+fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
     let input = method.input();
     match method.name() {
         "Get" => dynamic(
             &input,
             &v1::GetRequest {
-                key: Some(key("there", SOME_ID)),
-                read: good_read(),
+                key: Some(key("there", ID_PLACEHOLDER)),
+                read: valid_read(),
             },
         ),
         "List" => dynamic(
             &input,
             &v1::ListRequest {
                 selector: Some(of("there")),
-                read: good_read(),
+                read: valid_read(),
                 ..v1::ListRequest::default()
             },
         ),
@@ -178,15 +179,15 @@ fn good(method: &MethodDescriptor) -> DynamicMessage {
             &input,
             &v1::GetLeaseRequest {
                 lease_id: LEASE,
-                read: good_read(),
+                read: valid_read(),
                 ..v1::GetLeaseRequest::default()
             },
         ),
-        "Watch" => dynamic(&input, &good_watch()),
+        "Watch" => dynamic(&input, &valid_watch()),
         "WatchMany" => {
             let create = v1::CreateWatch {
                 watch_id: 3,
-                watch: Some(good_watch()),
+                watch: Some(valid_watch()),
             };
             let request = Some(v1::watch_many_request::Request::Create(create));
             dynamic(&input, &v1::WatchManyRequest { request })
@@ -200,11 +201,11 @@ fn good(method: &MethodDescriptor) -> DynamicMessage {
         ),
         "ListServices" | "ListNamespaces" | "ListLeases" | "GetNodeStatus" | "ListMembers" | "GetSettings"
         | "GetStateHash" => DynamicMessage::new(input),
-        _ => good_write(method),
+        _ => valid_write(method),
     }
 }
 
-fn good_read() -> Option<v1::ReadOptions> {
+fn valid_read() -> Option<v1::ReadOptions> {
     Some(v1::ReadOptions {
         consistency: v1::read_options::Consistency::Stale.into(),
         max_age: Some(span(Duration::from_secs(5))),
@@ -212,7 +213,7 @@ fn good_read() -> Option<v1::ReadOptions> {
     })
 }
 
-fn good_watch() -> v1::WatchRequest {
+fn valid_watch() -> v1::WatchRequest {
     v1::WatchRequest {
         selector: Some(of("there")),
         start: Some(v1::watch_request::Start::Snapshot(true)),
@@ -221,10 +222,10 @@ fn good_watch() -> v1::WatchRequest {
     }
 }
 
-fn good_write(method: &MethodDescriptor) -> DynamicMessage {
+fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
     let input = method.input();
     let instance = || {
-        let mut instance = record("web", SOME_ID, 10);
+        let mut instance = record("web", ID_PLACEHOLDER, 10);
         instance.ports = vec![v1::Port {
             name: "http".into(),
             number: 80,
@@ -253,7 +254,7 @@ fn good_write(method: &MethodDescriptor) -> DynamicMessage {
         "Update" => dynamic(
             &input,
             &v1::UpdateRequest {
-                key: Some(key("there", SOME_ID)),
+                key: Some(key("there", ID_PLACEHOLDER)),
                 weight: Some(7),
                 ..v1::UpdateRequest::default()
             },
@@ -261,7 +262,7 @@ fn good_write(method: &MethodDescriptor) -> DynamicMessage {
         "Deregister" => dynamic(
             &input,
             &v1::DeregisterRequest {
-                key: Some(key("there", SOME_ID)),
+                key: Some(key("there", ID_PLACEHOLDER)),
                 ..v1::DeregisterRequest::default()
             },
         ),
@@ -308,18 +309,18 @@ const DEPENDENT_FIELDS: &[(&str, &str)] = &[
     ("cancel", "request"),
 ];
 
-/// Returns whether an error that names one field can be due to the change of another: the same field, one that contains
-/// it, or one of the same message.
-fn is_about(named: &str, changed: &str) -> bool {
-    let beside = changed.rsplit_once('.').map_or("", |(parent, _)| parent);
+/// Returns true if an error about field `named` can be explained by mutating field `changed`: `named` is the same
+/// field, an ancestor, a sibling or a dependent field.
+fn is_related(named: &str, changed: &str) -> bool {
+    let parent_path = changed.rsplit_once('.').map_or("", |(parent, _)| parent);
     let top = |path: &str| path.split(['.', '[']).next().unwrap_or_default().to_owned();
     is_within(changed, named)
-        || (!beside.is_empty() && is_within(named, beside))
-        || (beside.is_empty() && top(named) == top(changed))
+        || (!parent_path.is_empty() && is_within(named, parent_path))
+        || (parent_path.is_empty() && top(named) == top(changed))
         || DEPENDENT_FIELDS.contains(&(changed, named))
 }
 
-/// Returns whether `path` is the field `ancestor` or a part of that field.
+/// Returns true if `path` is `ancestor` or is nested inside it.
 fn is_within(path: &str, ancestor: &str) -> bool {
     path.strip_prefix(ancestor)
         .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
@@ -327,28 +328,28 @@ fn is_within(path: &str, ancestor: &str) -> bool {
 
 #[test]
 fn field_paths_are_compared_by_element() {
-    assert!(is_about("instances", "instances[0].key"));
-    assert!(!is_about("id", "identity"));
-    assert!(!is_about("keys.id", "key.id"));
+    assert!(is_related("instances", "instances[0].key"));
+    assert!(!is_related("id", "identity"));
+    assert!(!is_related("keys.id", "key.id"));
 }
 
 /// Checks the error of a rejected request.
-fn check_refusal(method: &str, variant: &Variant, status: &Status) {
-    let about = format!("{method}, {} {}: {status:?}", variant.path, variant.what);
-    let detail = ApiError::from_status(status).unwrap_or_else(|| panic!("no details: {about}"));
-    assert_eq!(status.code(), detail.reason.code(), "{about}");
+fn check_rejection(method: &str, variant: &Variant, status: &Status) {
+    let context = format!("{method}, {} {}: {status:?}", variant.path, variant.what);
+    let detail = ApiError::from_status(status).unwrap_or_else(|| panic!("no details: {context}"));
+    assert_eq!(status.code(), detail.reason.code(), "{context}");
     if !variant.readable {
-        assert_eq!(detail.reason, Reason::InvalidField, "{about}");
+        assert_eq!(detail.reason, Reason::InvalidField, "{context}");
         return;
     }
-    assert_ne!(detail.reason, Reason::OutcomeUnknown, "{about}");
+    assert_ne!(detail.reason, Reason::OutcomeUnknown, "{context}");
     if detail.reason == Reason::InvalidField {
-        assert_eq!(status.code(), Code::InvalidArgument, "{about}");
-        assert!(!variant.path.is_empty(), "unknown fields must be accepted: {about}");
+        assert_eq!(status.code(), Code::InvalidArgument, "{context}");
+        assert!(!variant.path.is_empty(), "unknown fields must be accepted: {context}");
         let named: Vec<&str> = detail.violations.iter().map(|(path, _)| path.as_str()).collect();
         assert!(
-            named.iter().any(|named| is_about(named, &variant.path)),
-            "{about}\nnames {named:?}"
+            named.iter().any(|named| is_related(named, &variant.path)),
+            "{context}\nnames {named:?}"
         );
     }
 }
@@ -366,7 +367,7 @@ fn is_write(method: &str) -> bool {
     .contains(&method)
 }
 
-/// The results for one method. Some variants must be accepted and some rejected, or they don't test the limits.
+/// The results for one method. Seeing both accepted and rejected variants shows that the limits were exercised.
 #[derive(Debug, Default)]
 struct Count {
     accepted: usize,
@@ -374,55 +375,55 @@ struct Count {
     reasons: BTreeMap<String, usize>,
 }
 
-async fn try_all(world: &mut World, method: &MethodDescriptor) -> Count {
+async fn try_all(fixture: &mut Fixture, method: &MethodDescriptor) -> Count {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let writes = is_write(method.name());
     let mut count = Count::default();
-    for variant in variants(&good(method)) {
-        let message = with_id(variant.bytes.clone(), &world.present_id());
-        let ask = async |willing| {
+    for variant in variants(&valid_request(method)) {
+        let message = with_id(variant.bytes.clone(), &fixture.current_id());
+        let send = async |timeout| {
             raw::call(
-                &world.channel,
+                &fixture.channel,
                 &path,
                 vec![message.clone()],
                 MetadataMap::new(),
-                willing,
+                timeout,
             )
             .await
         };
-        let mut response = ask(if writes { raw::CALL_TIMEOUT } else { raw::READ_TIMEOUT }).await;
-        // The machine may only have been busy, so repeat reads that failed without details.
+        let mut response = send(if writes { raw::CALL_TIMEOUT } else { raw::READ_TIMEOUT }).await;
+        // A read that fails without details may just have timed out on a busy machine. Retry with a longer timeout.
         if !writes && response.as_ref().is_err_and(|status| status.details().is_empty()) {
-            response = ask(raw::CALL_TIMEOUT).await;
+            response = send(raw::CALL_TIMEOUT).await;
         }
         match response {
             Ok(_) => {
                 assert!(variant.readable, "{path} accepted {} {}", variant.path, variant.what);
                 count.accepted += 1;
                 if method.name() == "ChangeSettings" {
-                    world.reset_settings().await;
+                    fixture.reset_settings().await;
                 }
                 if writes {
-                    world.reset().await;
+                    fixture.reset().await;
                 }
             }
             Err(status) => {
-                check_refusal(method.name(), &variant, &status);
+                check_rejection(method.name(), &variant, &status);
                 count.rejected += 1;
                 let reason = ApiError::from_status(&status).map(|detail| detail.reason.name().to_owned());
                 *count.reasons.entry(reason.unwrap_or_default()).or_default() += 1;
                 if writes {
-                    let told = ApiError::from_status(&status).and_then(|detail| detail.outcome);
+                    let write_outcome = ApiError::from_status(&status).and_then(|detail| detail.outcome);
                     assert_eq!(
-                        told,
+                        write_outcome,
                         Some(WriteOutcome::NotApplied),
                         "{path} {} {}",
                         variant.path,
                         variant.what
                     );
-                    let present = world.current_revision().await;
+                    let current = fixture.current_revision().await;
                     assert_eq!(
-                        present, world.revision,
+                        current, fixture.revision,
                         "{path} {} {} changed something",
                         variant.path, variant.what
                     );
@@ -438,12 +439,12 @@ async fn rejected_requests_name_field_and_change_nothing() {
     let cluster = Cluster::start(3).await;
     // Call a follower, so that writes are forwarded as well.
     let follower = (cluster.leader().await + 1) % 3;
-    let mut world = World::at(&cluster.nodes[follower]).await;
+    let mut fixture = Fixture::at(&cluster.nodes[follower]).await;
     let pool = DescriptorPool::decode(DESCRIPTOR_SET).expect("build.rs generates a valid descriptor set");
     let mut counts = BTreeMap::new();
     for service in pool.services().filter(|service| service.package_name() == "roster.v1") {
         for method in service.methods() {
-            let count = try_all(&mut world, &method).await;
+            let count = try_all(&mut fixture, &method).await;
             counts.insert(method.name().to_owned(), count);
         }
     }
@@ -453,8 +454,8 @@ async fn rejected_requests_name_field_and_change_nothing() {
         counts.values().all(|count| count.accepted > 0 && count.rejected > 0),
         "{counts:?}"
     );
-    // A request that fails because of what an earlier one left behind doesn't test anything.
-    let met = |count: &Count| count.reasons.get("FENCED").copied().unwrap_or_default();
-    assert!(counts.values().map(met).sum::<usize>() < 5, "{counts:?}");
+    // FENCED must be rare: a request that hits a fence left by an earlier variant doesn't exercise its own mutation.
+    let fenced = |count: &Count| count.reasons.get("FENCED").copied().unwrap_or_default();
+    assert!(counts.values().map(fenced).sum::<usize>() < 5, "{counts:?}");
     cluster.assert_equal_states().await;
 }

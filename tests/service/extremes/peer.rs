@@ -1,9 +1,8 @@
-//! Sends every message between nodes with every field at and beyond its limits to a real peer port. The node must
-//! reject calls for another node or cluster, whatever they contain, and calls that make no sense. None of them may
-//! change the term, the leader or the revision.
+//! Boundary tests for every field of every peer message, run against a real peer port. The node must reject invalid
+//! calls, and any call addressed to another node or cluster. No call may change the term, the leader or the revision.
 //!
-//! Raft trusts its members: anyone who can call as a node of the cluster can depose the leader with a valid vote for a
-//! high term. The messages that are sent in another node's name therefore have an old term or none.
+//! Raft trusts its members, so anyone impersonating one can depose the leader with a valid vote for a higher term. The
+//! messages in this test therefore carry a stale term or none.
 
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
 use roster::wire::{
@@ -42,9 +41,9 @@ impl CallMetadata {
 }
 
 /// Returns a valid message from a leader of term 0.
-fn good(method: &MethodDescriptor, names: &CallMetadata) -> DynamicMessage {
+fn valid_request(method: &MethodDescriptor, ids: &CallMetadata) -> DynamicMessage {
     let input = method.input();
-    let from = names.from.parse().expect("a valid node id");
+    let from = ids.from.parse().expect("a valid node id");
     let vote = Some(internal::Vote {
         term: 0,
         node_id: from,
@@ -61,7 +60,7 @@ fn good(method: &MethodDescriptor, names: &CallMetadata) -> DynamicMessage {
         "Bootstrap" => dynamic(
             &input,
             &internal::BootstrapRequest {
-                cluster_id: names.cluster_id.clone(),
+                cluster_id: ids.cluster_id.clone(),
                 members: Vec::new(),
             },
         ),
@@ -119,7 +118,7 @@ fn good(method: &MethodDescriptor, names: &CallMetadata) -> DynamicMessage {
     }
 }
 
-/// Returns whether a variant has a valid term that isn't 0. Such a vote would take effect.
+/// Returns true if the variant has a valid non-zero term, which Raft could legitimately act on.
 fn would_take_effect(variant: &Variant) -> bool {
     variant.path.ends_with("term")
         && variant.readable
@@ -154,7 +153,7 @@ async fn invalid_peer_messages_change_nothing() {
         let member = members.members.iter().find(|member| member.name == *name);
         member.expect("the node is a member").member_id.to_string()
     };
-    let names = CallMetadata {
+    let ids = CallMetadata {
         cluster_id: members.header.clone().expect("the response has a header").cluster_id,
         from: id(caller),
         to: id(at),
@@ -170,71 +169,71 @@ async fn invalid_peer_messages_change_nothing() {
     let mut sent = 0;
     for method in peer.methods() {
         let path = format!("/{}/{}", peer.full_name(), method.name());
-        for variant in variants(&good(&method, &names))
+        for variant in variants(&valid_request(&method, &ids))
             .iter()
             .filter(|variant| !would_take_effect(variant))
         {
             sent += 1;
-            try_one(&channel, &path, variant, &names).await;
+            try_one(&channel, &path, variant, &ids).await;
         }
     }
     println!("{sent} messages");
     assert!(sent > 200, "{sent} messages");
 
-    for (was, is) in before.into_iter().zip(terms_and_revisions(&cluster).await) {
-        // A busy machine may have caused some elections, but no message may have raised the term to its own.
+    for (old, new) in before.into_iter().zip(terms_and_revisions(&cluster).await) {
+        // Allow for a few elections on a busy machine, but not for adopting the huge term of a test message.
         assert!(
-            (was.0..was.0 + 5).contains(&is.0),
-            "{was:?}, then {is:?}\n{}",
+            (old.0..old.0 + 5).contains(&new.0),
+            "{old:?}, then {new:?}\n{}",
             cluster.logs()
         );
-        assert_eq!(is.1, was.1, "the revision has changed\n{}", cluster.logs());
+        assert_eq!(new.1, old.1, "the revision has changed\n{}", cluster.logs());
     }
     cluster.assert_equal_states().await;
 }
 
-async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallMetadata) {
-    let about = format!("{path}, {} {}", variant.path, variant.what);
+async fn try_one(channel: &Channel, path: &str, variant: &Variant, ids: &CallMetadata) {
+    let context = format!("{path}, {} {}", variant.path, variant.what);
     // Hello and Bootstrap are sent before the cluster exists, so they are accepted from anyone.
-    let named = !path.ends_with("/Hello") && !path.ends_with("/Bootstrap");
-    if named {
-        let strangers = [
+    let requires_identity = !path.ends_with("/Hello") && !path.ends_with("/Bootstrap");
+    if requires_identity {
+        let misaddressed = [
             MetadataMap::new(),
             CallMetadata {
                 cluster_id: "00000000deadbeef".into(),
-                ..names.clone()
+                ..ids.clone()
             }
             .metadata(),
             CallMetadata {
-                to: names.from.clone(),
-                ..names.clone()
+                to: ids.from.clone(),
+                ..ids.clone()
             }
             .metadata(),
         ];
-        for metadata in strangers {
+        for metadata in misaddressed {
             let response = raw::call(channel, path, vec![variant.bytes.clone()], metadata, raw::CALL_TIMEOUT).await;
-            let status = response.expect_err(&about);
-            let wanted = if variant.readable {
+            let status = response.expect_err(&context);
+            let expected = if variant.readable {
                 Code::FailedPrecondition
             } else {
                 status.code()
             };
-            assert_eq!(status.code(), wanted, "{about}: {status:?}");
-            check_code(&status, &about);
+            assert_eq!(status.code(), expected, "{context}: {status:?}");
+            check_code(&status, &context);
         }
     }
     let response = raw::call(
         channel,
         path,
         vec![variant.bytes.clone()],
-        names.metadata(),
+        ids.metadata(),
         raw::CALL_TIMEOUT,
     )
     .await;
     match response {
         Ok(response) if variant.readable && path.ends_with("/Vote") => {
             let response: internal::VoteResponse = prost::Message::decode(response).expect("a valid response");
-            assert!(!response.granted, "{about}: {response:?}");
+            assert!(!response.granted, "{context}: {response:?}");
         }
         Ok(response) if variant.readable && path.ends_with("/Forward") => {
             use internal::forward_response::Response;
@@ -244,11 +243,11 @@ async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallM
                 response.response,
                 Some(Response::Failure(_) | Response::ConfirmedThrough(_)) | None
             );
-            assert!(rejected, "a follower acted as the leader: {about}: {response:?}");
+            assert!(rejected, "a follower acted as the leader: {context}: {response:?}");
         }
         // A stream with an unreadable message may end without a response.
-        Ok(response) => assert!(variant.readable || response.is_empty(), "{about}: {response:?}"),
-        Err(status) => check_code(&status, &about),
+        Ok(response) => assert!(variant.readable || response.is_empty(), "{context}: {response:?}"),
+        Err(status) => check_code(&status, &context),
     }
     // The connection must still work for the next call.
     let hello = internal::HelloRequest { name: "n2".into() };
@@ -261,19 +260,19 @@ async fn try_one(channel: &Channel, path: &str, variant: &Variant, names: &CallM
         raw::CALL_TIMEOUT,
     )
     .await;
-    response.unwrap_or_else(|status| panic!("after {about}: {status:?}"));
+    response.unwrap_or_else(|status| panic!("after {context}: {status:?}"));
 }
 
 /// Checks that the error doesn't look like a broken connection.
-fn check_code(status: &tonic::Status, about: &str) {
-    let broke = matches!(
+fn check_code(status: &tonic::Status, context: &str) {
+    let is_transport_error = matches!(
         status.code(),
         Code::Unknown | Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
     );
-    assert!(!broke, "{about}: {status:?}");
+    assert!(!is_transport_error, "{context}: {status:?}");
     assert!(
         status.message().len() < 4_096,
-        "{about}: the message has {} bytes",
+        "{context}: the message has {} bytes",
         status.message().len()
     );
 }

@@ -16,10 +16,10 @@ use crate::harness::processes::TIMEOUT;
 
 /// The timeout of a call.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);
-/// The timeout of a read, which may wait for something that never happens.
+/// A shorter timeout for reads, which may block on a revision or index that is never reached.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(400);
 /// The maximum size of a response, as on the peer port.
-const ANSWER_MAX_BYTES: usize = 16 << 20;
+const RESPONSE_MAX_BYTES: usize = 16 << 20;
 
 /// A codec for messages that are plain bytes.
 #[derive(Clone, Copy, Default)]
@@ -68,7 +68,7 @@ pub(crate) async fn call(
     metadata: MetadataMap,
     timeout: Duration,
 ) -> Result<Bytes, Status> {
-    let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(ANSWER_MAX_BYTES);
+    let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(RESPONSE_MAX_BYTES);
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::new(Code::Unknown, format!("the connection is closed: {error}")))?;
     let messages = stream::iter(messages.into_iter().map(Bytes::from));

@@ -1,5 +1,5 @@
-//! Derives invalid and extreme messages from a valid one. The protobuf descriptor says which fields there are, and each
-//! of them is set to its limits and beyond.
+//! Derives invalid and extreme messages from a valid one, by walking its protobuf descriptor and setting each field to
+//! boundary and out-of-range values.
 
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage as _, Value};
@@ -19,7 +19,7 @@ pub(crate) struct Variant {
     pub(crate) what: String,
     /// The encoded message.
     pub(crate) bytes: Vec<u8>,
-    /// Whether `bytes` are a valid protobuf message.
+    /// True if `bytes` is a well-formed protobuf message.
     pub(crate) readable: bool,
 }
 
@@ -31,7 +31,7 @@ enum Step {
     First(FieldDescriptor),
 }
 
-/// A change of a field.
+/// A mutation of a field.
 enum Edit {
     Clear,
     Set(Value),
