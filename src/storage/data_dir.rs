@@ -34,7 +34,7 @@ const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserved space, which is enough for hours of renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
 /// The reserve is allocated while the free space is in this range. Below it, the reserve itself could fill the disk.
-/// The upper bound is more than other programs can write between two checks of the free space.
+/// Above it, ordinary writes can't fill the disk between two checks. ADR 13 lists the exceptions.
 const RESERVE_FREE_RANGE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.

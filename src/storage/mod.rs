@@ -15,7 +15,8 @@
 //!
 //! Every entry, marker and file has a checksum. Damage is reported as an error with its location; nothing is repaired
 //! or dropped. The only exception is the torn tail of the write-ahead log, which contains no acknowledged writes. There
-//! is deliberately no way to salvage a damaged log: the operator removes the member and adds a new one.
+//! is deliberately no way to salvage a damaged log, because the node could then vote without entries that it has
+//! acknowledged.
 //!
 //! After a failed write or sync, all further writes are rejected. A full disk is the exception: the log waits for
 //! space, reopens its database and retries the unacknowledged writes.

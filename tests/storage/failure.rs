@@ -23,10 +23,7 @@ use crate::support::*;
 const RECORD_BYTES: usize = 16 << 10;
 
 fn large_record(index: u64) -> RawEntry {
-    RawEntry {
-        index,
-        bytes: vec![u8::try_from(index % 251).unwrap(); RECORD_BYTES].into(),
-    }
+    incompressible_entry(index, RECORD_BYTES)
 }
 
 /// The entry point for child processes spawned by other tests.
@@ -197,8 +194,13 @@ fn fill_disk(directory: &Path) {
     let data = directory.join("data");
     let data_dir = DataDir::open(&data).unwrap();
     let log = LogStore::open(&data_dir, |error| print_line(&format!("fatal: {error}"))).unwrap();
-    data_dir.allocate_reserve().unwrap();
-    assert!(data_dir.reserve_bytes() >= 32 << 20);
+    for (disk_size, reserve_bytes) in [("9g", 0), ("200m", 32 << 20)] {
+        let options = format!("remount,size={disk_size}");
+        let mut mount = std::process::Command::new("mount");
+        assert!(mount.args(["-o", &options]).arg(directory).status().unwrap().success());
+        data_dir.allocate_reserve().unwrap();
+        assert_eq!(data_dir.reserve_bytes(), reserve_bytes, "on a disk of {disk_size}");
+    }
     append(&log, vec![large_record(0)]).unwrap();
 
     let ballast = directory.join("ballast");

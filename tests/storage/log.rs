@@ -370,6 +370,24 @@ fn reads_have_no_gaps_during_purge_and_truncation() {
 }
 
 #[test]
+fn table_files_are_compressed() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = open(directory.path());
+    let entries = (0..100).map(|index| RawEntry {
+        index,
+        bytes: vec![7; 4_000].into(),
+    });
+    append(&log, entries.collect()).unwrap();
+    log.flush_and_close().unwrap();
+    drop(log);
+    // Opening moves the entries from the write-ahead log into a table file.
+    assert_eq!(read_all(&open(directory.path())).len(), 100);
+    let tables = files(&directory.path().join("log"), "sst");
+    let bytes: u64 = tables.iter().map(|table| table.metadata().unwrap().len()).sum();
+    assert!((1..40_000).contains(&bytes), "{bytes}");
+}
+
+#[test]
 fn purge_frees_disk_space() {
     let directory = tempfile::tempdir().unwrap();
     let limits = LogLimits {
@@ -377,10 +395,7 @@ fn purge_frees_disk_space() {
         write_buffer_bytes: 1 << 20,
     };
     let log = open_with(directory.path(), limits);
-    let large_record = |index| RawEntry {
-        index,
-        bytes: vec![u8::try_from(index % 251).unwrap(); 4_000].into(),
-    };
+    let large_record = |index| incompressible_entry(index, 4_000);
     for batch in 0..100_u64 {
         append(&log, (batch * 100..batch * 100 + 100).map(large_record).collect()).unwrap();
     }

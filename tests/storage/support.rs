@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use roster::{
     model::{ClusterId, NodeId, NodeName},
     storage::{DataDir, Identity, LogLimits, LogStorage as _, LogStore, Marker, OpenError, RawEntry, StorageError},
@@ -36,6 +37,16 @@ pub(crate) fn record(index: u64, generation: u8) -> RawEntry {
     let length = 20 + usize::try_from(index % 90).unwrap();
     let mut bytes = vec![generation; length];
     bytes[..8].copy_from_slice(&index.to_le_bytes());
+    RawEntry {
+        index,
+        bytes: bytes.into(),
+    }
+}
+
+/// Returns an entry of pseudo-random bytes, which takes its full length on disk.
+pub(crate) fn incompressible_entry(index: u64, length: usize) -> RawEntry {
+    let mut bytes = vec![0; length];
+    StdRng::seed_from_u64(index).fill_bytes(&mut bytes);
     RawEntry {
         index,
         bytes: bytes.into(),
