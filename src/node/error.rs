@@ -44,7 +44,7 @@ pub enum NodeError {
     OutcomeUnknown,
     /// An earlier attempt of the write took effect, but its outcome is no longer available.
     #[error("an earlier attempt of this write was applied, but its outcome is no longer available")]
-    OutcomeForgotten,
+    OutcomeEvicted,
     /// The quorum was lost after the write had been proposed, and wasn't restored before the deadline. The write may
     /// still take effect.
     #[error("the quorum was lost during the write, which may still be applied")]

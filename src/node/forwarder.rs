@@ -142,7 +142,7 @@ impl Node {
         .await;
     }
 
-    /// Converts a deadline to this node's [`Clock`], which includes suspended time.
+    /// Converts a deadline to this node's [`Clock`](super::Clock), which includes suspended time.
     fn to_clock_time(&self, deadline: Instant) -> Duration {
         self.now() + deadline.saturating_duration_since(Instant::now())
     }

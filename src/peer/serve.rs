@@ -71,7 +71,7 @@ pub trait Consensus: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<SnapshotResponse, Status>>;
 
     /// Handles `Hello` from a member that has just started.
-    fn greeted(&self, from: NodeId) -> BoxFuture<'static, ()>;
+    fn peer_started(&self, from: NodeId) -> BoxFuture<'static, ()>;
 
     /// Handles a leadership transfer request.
     fn transfer_leader(
@@ -187,7 +187,7 @@ impl Peer for PeerService {
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
         // A `Hello` with metadata announces that a member has started. Without metadata, it is an identity probe.
         if let Ok((handlers, from)) = self.check_call(request.metadata()) {
-            handlers.consensus.greeted(from).await;
+            handlers.consensus.peer_started(from).await;
         }
         Ok(Response::new(self.bootstrap.hello(request.into_inner())))
     }

@@ -62,7 +62,7 @@ struct Counters {
     log_bytes: u64,
     renewals: u64,
     instances: usize,
-    remembered_bytes: u64,
+    dedup_bytes: u64,
 }
 
 impl LogGrowth {
@@ -84,7 +84,7 @@ impl LogGrowth {
         let (before, now) = (self.last_snapshot, self.current);
         let removed = before.instances.saturating_sub(now.instances) as u128;
         let instance_bytes = u128::from(self.last_snapshot_bytes) * removed / before.instances.max(1) as u128;
-        let request_bytes = before.remembered_bytes.saturating_sub(now.remembered_bytes);
+        let request_bytes = before.dedup_bytes.saturating_sub(now.dedup_bytes);
         request_bytes.saturating_add(u64::try_from(instance_bytes).unwrap_or(u64::MAX))
     }
 }
@@ -162,11 +162,11 @@ impl ApplyProgress {
     pub(super) fn observe(&self, registry: &mut Registry) {
         let mut growth = self.growth.lock();
         let state = registry.state();
-        growth.current.remembered_bytes = state.remembered_bytes();
-        let worth_reclaiming = state.remembered_bytes().max(growth.last_snapshot.remembered_bytes) > RECLAIM_MIN_BYTES;
+        growth.current.dedup_bytes = state.dedup_bytes();
+        let worth_reclaiming = state.dedup_bytes().max(growth.last_snapshot.dedup_bytes) > RECLAIM_MIN_BYTES;
         // Request ids expire in lease time, and an idle cluster only advances lease time while a deadline is pending.
         // Report their expiry as a deadline so that they get evicted even when there are no leases.
-        let requests_expire_at = state.remembered_until().filter(|_| worth_reclaiming);
+        let requests_expire_at = state.dedup_expires_at().filter(|_| worth_reclaiming);
         let deadline = registry.next_deadline().or(requests_expire_at);
         self.next_deadline
             .store(deadline.map_or(NO_DEADLINE, |deadline| deadline.0), Ordering::Relaxed);

@@ -63,7 +63,7 @@ pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadershi
             // Leader contact may not change the Raft metrics: after a restart, the metrics already report the
             // leader that this node last voted for.
             () = raft.leader_contact.new_contact() => {}
-            changed = term_start.changed() => if changed.is_err() { break },
+            Ok(()) = term_start.changed() => {}
             changed = full_metrics.changed(), if metrics_stale => match changed {
                 Ok(()) => metrics_stale = false,
                 Err(_) => break,

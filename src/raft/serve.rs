@@ -107,7 +107,7 @@ impl Consensus for Raft {
 
     /// Handles `Hello` from a member that has just started. The leader skips its backoff and replicates to the member
     /// right away. If there is no leader, an election may succeed now.
-    fn greeted(&self, from: NodeId) -> BoxFuture<'static, ()> {
+    fn peer_started(&self, from: NodeId) -> BoxFuture<'static, ()> {
         let raft = self.clone();
         Box::pin(async move {
             if raft.shared.stopping.is_cancelled() || raft.members().iter().all(|member| member.node_id != from) {

@@ -184,8 +184,12 @@ pub(super) async fn take_snapshots(raft: Arc<Shared>) {
     let mut size_cache = None;
     loop {
         raft.progress.snapshot_due().await;
-        let shared = Arc::clone(&raft);
-        let task = blocking::run(move || (space_shortage(&shared, &mut size_cache), size_cache));
+        let (store, view) = (raft.snapshots.clone(), raft.hub.view());
+        let estimated_bytes = raft.progress.next_snapshot_bytes();
+        let task = blocking::run(move || {
+            let shortage = space_shortage(&store, &view.state, estimated_bytes, &mut size_cache);
+            (shortage, size_cache)
+        });
         let Ok((shortage, updated_cache)) = task.await else {
             return;
         };
@@ -207,18 +211,21 @@ pub(super) async fn take_snapshots(raft: Arc<Shared>) {
 
 /// Returns `(free, needed)` in bytes if a snapshot doesn't fit on the disk. Performs blocking I/O. `size_cache` holds
 /// the snapshot's exact size, because encoding a large state takes seconds.
-fn space_shortage(raft: &Shared, size_cache: &mut Option<((Revision, u64), u64)>) -> Option<(u64, u64)> {
-    let estimated_bytes = raft.progress.next_snapshot_bytes();
+fn space_shortage(
+    store: &SnapshotStore,
+    state: &State,
+    estimated_bytes: u64,
+    size_cache: &mut Option<((Revision, u64), u64)>,
+) -> Option<(u64, u64)> {
     let needed = estimated_bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES);
-    raft.snapshots.shortage(needed)?;
+    store.shortage(needed)?;
     // The estimate is far too high after many removals, so measure the state. The revision alone isn't enough as a
     // cache key, because the state also shrinks when request ids expire.
-    let state = &raft.hub.view().state;
-    let cache_key = (state.revision(), state.remembered_bytes() >> 20);
+    let cache_key = (state.revision(), state.dedup_bytes() >> 20);
     let cached = size_cache.filter(|(key, _)| *key == cache_key);
     let (_, bytes) = *size_cache.insert(cached.unwrap_or_else(|| (cache_key, encoded_bytes(state))));
     let needed = needed.min(bytes.saturating_add(SNAPSHOT_HEADROOM_BYTES));
-    raft.snapshots.shortage(needed).map(|free| (free, needed))
+    store.shortage(needed).map(|free| (free, needed))
 }
 
 /// Returns the size of a snapshot of this state. This takes as long as encoding the whole state.

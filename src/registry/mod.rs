@@ -44,7 +44,7 @@ mod update;
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;
 pub use rejection::{FieldProblem, Rejection};
-pub use requests::{FirstOutcome, RememberedRequest};
+pub use requests::{DedupEntry, FirstOutcome};
 pub use settings::{Format, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, SnapshotItem};
 pub use state::State;

@@ -13,6 +13,7 @@ use super::{
     Change, NamespaceSummary, ServiceSummary, State,
     leases::{Lease, LeaseKeys},
     sort_key::{SortKey, lower_bound},
+    summary::status_index,
 };
 use crate::model::{
     Instance, InstanceKey, LeaseId, LeaseInfo, Namespace, Scope, Selector, ServiceKey, ServiceName, Status,
@@ -77,10 +78,10 @@ impl State {
         Box::new(services.map(|((namespace, service), counts)| ServiceSummary {
             namespace: namespace.clone(),
             service: service.clone(),
-            starting: counts.by_status[Status::Starting as usize],
-            up: counts.by_status[Status::Up as usize],
-            draining: counts.by_status[Status::Draining as usize],
-            down: counts.by_status[Status::Down as usize],
+            starting: counts.by_status[status_index(Status::Starting)],
+            up: counts.by_status[status_index(Status::Up)],
+            draining: counts.by_status[status_index(Status::Draining)],
+            down: counts.by_status[status_index(Status::Down)],
             mod_revision: counts.max_mod_revision.unwrap_or_else(|| {
                 let records = self.scan(namespace, service.as_str(), None, |name| name == service);
                 records.map(|record| record.mod_revision).max().unwrap_or_default()

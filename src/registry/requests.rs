@@ -22,7 +22,7 @@ const REQUEST_BYTES: u64 = 64;
 
 /// An entry in the deduplication table: an applied request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RememberedRequest {
+pub struct DedupEntry {
     /// The id that all attempts share.
     pub id: RequestId,
     /// See [`Request::checksum`].
@@ -68,7 +68,7 @@ pub enum FirstOutcome {
 /// The deduplication table, oldest request first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Requests {
-    recent: Vector<RememberedRequest>,
+    recent: Vector<DedupEntry>,
     /// The total size of the records in `recent`.
     record_bytes: u64,
     /// The sequence number of the oldest request that may still have its instance record.
@@ -82,11 +82,11 @@ pub(super) struct Requests {
 pub(super) struct RequestIndex(HashMap<RequestId, u64>);
 
 impl Requests {
-    pub(super) fn iter(&self) -> impl Iterator<Item = &RememberedRequest> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &DedupEntry> {
         self.recent.iter()
     }
 
-    pub(super) fn newest(&self) -> Option<&RememberedRequest> {
+    pub(super) fn newest(&self) -> Option<&DedupEntry> {
         self.recent.back()
     }
 
@@ -94,7 +94,7 @@ impl Requests {
         self.recent.len()
     }
 
-    pub(super) fn push(&mut self, request: RememberedRequest) {
+    pub(super) fn push(&mut self, request: DedupEntry) {
         self.record_bytes += request.record_bytes();
         self.recent.push_back(request);
     }
@@ -135,13 +135,13 @@ impl Requests {
 impl State {
     /// Estimates the size of the deduplication table in a snapshot.
     #[must_use]
-    pub fn remembered_bytes(&self) -> u64 {
+    pub fn dedup_bytes(&self) -> u64 {
         self.requests.record_bytes + self.requests.len() as u64 * REQUEST_BYTES
     }
 
     /// Returns the lease time at which the last deduplication entry expires, or `None` if the table is empty.
     #[must_use]
-    pub fn remembered_until(&self) -> Option<LeaseTime> {
+    pub fn dedup_expires_at(&self) -> Option<LeaseTime> {
         Some(self.requests.newest()?.applied_at.after(REQUEST_RETENTION))
     }
 }
@@ -152,13 +152,13 @@ impl RequestIndex {
         Self(entries.map(|(request, seq)| (request.id, seq)).collect())
     }
 
-    pub(super) fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a RememberedRequest> {
+    pub(super) fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a DedupEntry> {
         let offset = self.0.get(&id)? - requests.first_seq;
         requests.recent.get(usize::try_from(offset).ok()?)
     }
 }
 
-impl RememberedRequest {
+impl DedupEntry {
     fn new(id: RequestId, checksum: u32, applied_at: LeaseTime, reply: &CommandReply) -> Self {
         let outcome = match &reply.result {
             Ok(Outcome::Registered { instance, effect }) => FirstOutcome::Registered {
@@ -256,7 +256,7 @@ impl Applier<'_> {
         let requests = &mut self.state.requests;
         let seq = requests.first_seq + requests.len() as u64;
         self.request_index.0.insert(id, seq);
-        requests.push(RememberedRequest::new(id, request.checksum, self.state.clock, reply));
+        requests.push(DedupEntry::new(id, request.checksum, self.state.clock, reply));
     }
 
     /// Renews the command's lease if it still exists, because the client counts the TTL from the attempt that got a
@@ -445,7 +445,7 @@ mod tests {
         let mut requests = Requests::default();
         let mut index = RequestIndex::default();
         for seq in 0..5 {
-            requests.push(RememberedRequest {
+            requests.push(DedupEntry {
                 id: RequestId([seq; 16]),
                 checksum: 0,
                 applied_at: LeaseTime(0),

@@ -11,7 +11,7 @@
 use std::{iter, sync::Arc};
 
 use super::{
-    FirstOutcome, Format, RememberedRequest, Settings, State,
+    DedupEntry, FirstOutcome, Format, Settings, State,
     fences::{self, Fence},
     leases::{Lease, LeaseKeys, Leases},
 };
@@ -81,7 +81,7 @@ pub enum SnapshotItem {
         until: LeaseTime,
     },
     /// A recent request and its outcome.
-    Request(RememberedRequest),
+    Request(DedupEntry),
 }
 
 impl State {
@@ -280,7 +280,7 @@ impl StateBuilder {
         Ok(())
     }
 
-    fn add_request(&mut self, mut request: RememberedRequest) -> Validation {
+    fn add_request(&mut self, mut request: DedupEntry) -> Validation {
         let last = self.state.requests.newest();
         let in_order = last.is_none_or(|last| last.applied_at <= request.applied_at);
         ensure!(

@@ -4,7 +4,7 @@
 use imbl::OrdMap;
 
 use super::sort_key::SortKey;
-use crate::model::{Instance, InstanceKey, Namespace, Revision, ServiceKey, ServiceName};
+use crate::model::{Instance, InstanceKey, Namespace, Revision, ServiceKey, ServiceName, Status};
 
 /// A service, with the number of its instances in each status.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct NamespaceSummary {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ServiceCounts {
-    /// The number of instances, indexed by `Status`.
+    /// The number of instances, indexed by [`status_index`].
     pub(super) by_status: [u32; 4],
     /// The highest `mod_revision` of the service's instances, or `None` after the most recently modified instance was
     /// removed. Readers then scan the instances until the next insert or update sets the field again.
@@ -80,13 +80,13 @@ impl InstanceCounts {
             }
         };
         if let Some(before) = before {
-            counts.by_status[before.spec.status as usize] -= 1;
+            counts.by_status[status_index(before.spec.status)] -= 1;
             if counts.max_mod_revision == Some(before.mod_revision) {
                 counts.max_mod_revision = None;
             }
         }
         if let Some(after) = after {
-            counts.by_status[after.spec.status as usize] += 1;
+            counts.by_status[status_index(after.spec.status)] += 1;
             counts.max_mod_revision = counts.max_mod_revision.max(Some(after.mod_revision));
         }
         let is_empty = counts.by_status == [0; 4];
@@ -124,6 +124,15 @@ impl InstanceCounts {
         } else {
             key.clone()
         }
+    }
+}
+
+pub(super) fn status_index(status: Status) -> usize {
+    match status {
+        Status::Starting => 0,
+        Status::Up => 1,
+        Status::Draining => 2,
+        Status::Down => 3,
     }
 }
 

@@ -36,7 +36,7 @@ pub(super) fn page(node: &Node, log: LogStats) -> String {
         ("watch_history_bytes", "The size of the watch history", hub.history_bytes as u64),
         ("watch_oldest_revision", "The oldest revision after which a watch can resume", hub.compacted_revision.0),
         ("lease_clock_running", "Whether the lease clock is running (1) or not (0)", status.lease_clock_running.into()),
-        ("disk_full", "1 while this node's disk counts as full", disk_full.into()),
+        ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
     ], [
         ("state_age_seconds", "Upper bound of the age of this node's state; -1 if unknown", age),
         ("log_write_wait_seconds", "The age of the oldest unsynced log write", log.oldest_write_age.as_secs_f64()),

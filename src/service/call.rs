@@ -19,7 +19,7 @@ use tonic::{Status, metadata::MetadataMap};
 use super::status::read_error;
 use crate::{
     model::Revision,
-    node::{Freshness, Node, Read},
+    node::{Freshness, Node, NodeError, Read},
     registry::State,
     wire::{ApiError, Reason, request::ReadOptions, time::duration_to_proto, v1},
 };
@@ -150,7 +150,7 @@ impl<T> Stream for ResponseStream<T> {
             return Poll::Ready(None);
         };
         // Joining only fails if the runtime is shutting down.
-        let result = ready!(task.poll_unpin(cx)).unwrap_or(Ok(()));
+        let result = ready!(task.poll_unpin(cx)).unwrap_or_else(|_| Err(read_error(NodeError::ShuttingDown)));
         self.task = None;
         Poll::Ready(result.err().map(Err))
     }

@@ -24,6 +24,10 @@ use crate::{
     },
 };
 
+// The method names in forwarded page requests.
+const GET_LEASE: &str = "GetLease";
+const LIST_LEASES: &str = "ListLeases";
+
 pub(super) struct LeasesService {
     pub(super) node: Node,
 }
@@ -32,8 +36,8 @@ impl LeasesService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
     pub(super) async fn forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            "GetLease" => serve_forwarded(request, |request| self.get_lease(request)).await,
-            "ListLeases" => serve_forwarded(request, |request| self.list_leases(request)).await,
+            GET_LEASE => serve_forwarded(request, |request| self.get_lease(request)).await,
+            LIST_LEASES => serve_forwarded(request, |request| self.list_leases(request)).await,
             _ => return None,
         })
     }
@@ -68,7 +72,7 @@ impl Leases for LeasesService {
 
     async fn get_lease(&self, request: Request<v1::GetLeaseRequest>) -> RpcResult<v1::GetLeaseResponse> {
         let (lease_id, page) = request::get_lease(request.get_ref()).map_err(read_error)?;
-        serve_page(&self.node, "GetLease", &request, page, |header, page| async move {
+        serve_page(&self.node, GET_LEASE, &request, page, |header, page| async move {
             let Some(lease) = page.state.lease(lease_id) else {
                 return Err(not_found(Rejection::LeaseNotFound(lease_id), page.state.revision()));
             };
@@ -86,7 +90,7 @@ impl Leases for LeasesService {
 
     async fn list_leases(&self, request: Request<v1::ListLeasesRequest>) -> RpcResult<v1::ListLeasesResponse> {
         let page = request::list_leases(request.get_ref()).map_err(read_error)?;
-        serve_page(&self.node, "ListLeases", &request, page, |header, page| async move {
+        serve_page(&self.node, LIST_LEASES, &request, page, |header, page| async move {
             let leases = page.state.leases(page.after().copied());
             let (leases, next_page_token) = page.fill(leases.map(|lease| (lease.lease_id, lease_to_proto(&lease))));
             Ok(v1::ListLeasesResponse {

@@ -29,6 +29,11 @@ use crate::{
     },
 };
 
+// The method names in forwarded page requests.
+const LIST: &str = "List";
+const LIST_SERVICES: &str = "ListServices";
+const LIST_NAMESPACES: &str = "ListNamespaces";
+
 pub(super) struct RegistryService {
     pub(super) node: Node,
 }
@@ -37,9 +42,9 @@ impl RegistryService {
     /// Serves a page request from another node. Returns `None` if `method` isn't a paged read of this service.
     pub(super) async fn forwarded_page(&self, method: &str, request: &[u8]) -> Option<Result<Vec<u8>, Status>> {
         Some(match method {
-            "List" => serve_forwarded(request, |request| self.list(request)).await,
-            "ListServices" => serve_forwarded(request, |request| self.list_services(request)).await,
-            "ListNamespaces" => serve_forwarded(request, |request| self.list_namespaces(request)).await,
+            LIST => serve_forwarded(request, |request| self.list(request)).await,
+            LIST_SERVICES => serve_forwarded(request, |request| self.list_services(request)).await,
+            LIST_NAMESPACES => serve_forwarded(request, |request| self.list_namespaces(request)).await,
             _ => return None,
         })
     }
@@ -83,7 +88,7 @@ impl Registry for RegistryService {
         let Outcome::Updated { instance, changed } = outcome else {
             return Err(unexpected_outcome());
         };
-        let instance = instance.ok_or_else(|| write_error(NodeError::OutcomeForgotten))?;
+        let instance = instance.ok_or_else(|| write_error(NodeError::OutcomeEvicted))?;
         Ok(Response::new(raw::UpdateResponse {
             header: encode(&header),
             instance: encoded_uncached(&instance),
@@ -117,7 +122,7 @@ impl Registry for RegistryService {
 
     async fn list(&self, request: Request<v1::ListRequest>) -> RpcResult<raw::ListResponse> {
         let (selector, page) = request::list(request.get_ref().clone()).map_err(read_error)?;
-        serve_page(&self.node, "List", &request, page, |header, page| async move {
+        serve_page(&self.node, LIST, &request, page, |header, page| async move {
             let (selector, after) = (Arc::new(selector), page.after().cloned());
             let records = fill_instances(&page.state, &selector, after, page.size(), PAGE_MAX_BYTES).await;
             let records = records.map_err(read_error)?;
@@ -134,7 +139,7 @@ impl Registry for RegistryService {
 
     async fn list_services(&self, request: Request<v1::ListServicesRequest>) -> RpcResult<v1::ListServicesResponse> {
         let (namespace, page) = request::list_services(request.get_ref()).map_err(read_error)?;
-        serve_page(&self.node, "ListServices", &request, page, |header, page| async move {
+        serve_page(&self.node, LIST_SERVICES, &request, page, |header, page| async move {
             let summaries = page.state.services(namespace.as_ref(), page.after());
             let (services, next_page_token) = page.fill(summaries.map(|summary| {
                 let message = v1::ServiceSummary {
@@ -162,27 +167,21 @@ impl Registry for RegistryService {
         request: Request<v1::ListNamespacesRequest>,
     ) -> RpcResult<v1::ListNamespacesResponse> {
         let page = request::list_namespaces(request.get_ref()).map_err(read_error)?;
-        serve_page(
-            &self.node,
-            "ListNamespaces",
-            &request,
-            page,
-            |header, page| async move {
-                let (namespaces, next_page_token) = page.fill(page.state.namespaces(page.after()).map(|summary| {
-                    let message = v1::NamespaceSummary {
-                        namespace: summary.namespace.to_string(),
-                        services: count_to_proto(summary.services),
-                        instances: count_to_proto(summary.instances),
-                    };
-                    (summary.namespace, message)
-                }));
-                Ok(v1::ListNamespacesResponse {
-                    header: Some(header),
-                    namespaces,
-                    next_page_token,
-                })
-            },
-        )
+        serve_page(&self.node, LIST_NAMESPACES, &request, page, |header, page| async move {
+            let (namespaces, next_page_token) = page.fill(page.state.namespaces(page.after()).map(|summary| {
+                let message = v1::NamespaceSummary {
+                    namespace: summary.namespace.to_string(),
+                    services: count_to_proto(summary.services),
+                    instances: count_to_proto(summary.instances),
+                };
+                (summary.namespace, message)
+            }));
+            Ok(v1::ListNamespacesResponse {
+                header: Some(header),
+                namespaces,
+                next_page_token,
+            })
+        })
         .await
     }
 

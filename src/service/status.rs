@@ -17,7 +17,7 @@ pub(super) fn read_error(error: impl Into<ApiError>) -> Status {
 /// Returns the status of a failed write, which says whether the write may have been applied.
 pub(super) fn write_error(error: NodeError) -> Status {
     let outcome = match error {
-        NodeError::LeaderChanged | NodeError::OutcomeUnknown | NodeError::OutcomeForgotten | NodeError::QuorumLost => {
+        NodeError::LeaderChanged | NodeError::OutcomeUnknown | NodeError::OutcomeEvicted | NodeError::QuorumLost => {
             WriteOutcome::Unknown
         }
         NodeError::Rejected { .. }
@@ -84,7 +84,7 @@ impl From<NodeError> for ApiError {
             },
             NodeError::Behind => new(Reason::NotReady),
             NodeError::LeaderChanged => new(Reason::LeaderChanged),
-            NodeError::OutcomeUnknown | NodeError::OutcomeForgotten => new(Reason::OutcomeUnknown),
+            NodeError::OutcomeUnknown | NodeError::OutcomeEvicted => new(Reason::OutcomeUnknown),
             NodeError::QuorumLost => new(Reason::NoQuorum),
             NodeError::TooStale { age, max_age } => Self {
                 metadata: [("age_ms", age), ("max_age_ms", Some(max_age))]
@@ -214,7 +214,7 @@ mod tests {
             Some(WriteOutcome::Unknown)
         );
         assert_eq!(
-            write_error(NodeError::OutcomeForgotten).outcome,
+            write_error(NodeError::OutcomeEvicted).outcome,
             Some(WriteOutcome::Unknown)
         );
         assert_eq!(

@@ -13,7 +13,7 @@
 //! | [`page_token`] | opaque page tokens |
 //! | [`log`], [`snapshot`], [`reply`], [`deltas`] | log entries, snapshots and messages between nodes |
 //! | [`settings`] | replicated settings |
-//! | `remembered_request` | snapshot items of the deduplication table |
+//! | `dedup_entry` | snapshot items of the deduplication table |
 //! | `writer` | protobuf encoding without an intermediate message |
 //!
 //! [`v1`] (API messages), [`error`] (error details) and [`raw`] (pre-encoded responses) are re-exported from
@@ -21,6 +21,7 @@
 
 pub mod codec;
 pub mod decode;
+mod dedup_entry;
 pub mod deltas;
 pub mod field;
 pub mod instance;
@@ -28,7 +29,6 @@ pub mod lease;
 pub mod log;
 pub mod member;
 pub mod page_token;
-mod remembered_request;
 pub mod reply;
 pub mod request;
 pub mod selector;

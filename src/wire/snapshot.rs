@@ -20,9 +20,9 @@ use super::{
     DecodeError,
     decode::{decode_key, decode_ttl, missing_field},
     decode_known,
+    dedup_entry::{request_item_from_proto, request_item_to_proto},
     instance::{instance_from_proto, instance_to_proto, key_to_proto},
     internal,
-    remembered_request::{request_item_from_proto, request_item_to_proto},
     settings::{format_from_proto, format_to_proto},
     writer::Writer,
 };

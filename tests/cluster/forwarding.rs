@@ -123,7 +123,7 @@ impl Consensus for NoRaft {
         async { Err(Status::unimplemented("")) }.boxed()
     }
 
-    fn greeted(&self, from: NodeId) -> BoxFuture<'static, ()> {
+    fn peer_started(&self, from: NodeId) -> BoxFuture<'static, ()> {
         self.0.lock().unwrap().push(from);
         async {}.boxed()
     }

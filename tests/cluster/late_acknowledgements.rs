@@ -153,7 +153,7 @@ impl Consensus for FakeVoter {
         pending().boxed()
     }
 
-    fn greeted(&self, _from: NodeId) -> BoxFuture<'static, ()> {
+    fn peer_started(&self, _from: NodeId) -> BoxFuture<'static, ()> {
         async {}.boxed()
     }
 

@@ -150,7 +150,7 @@ async fn killed_follower_never_mixes_two_states() {
 
 #[tokio::test]
 async fn uncommitted_entries_are_never_visible() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
     let (leader, term) = cluster.leader().await;

@@ -33,7 +33,7 @@ const GREETINGS: usize = 21;
 
 #[tokio::test]
 async fn all_nodes_apply_the_same_entries() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_size(3).await;
     let start = Instant::now();
     let last = cluster.register(0..1_000).await;
     println!("1,000 entries in {:?}", start.elapsed());
@@ -47,7 +47,7 @@ async fn all_nodes_apply_the_same_entries() {
 
 #[tokio::test]
 async fn restarted_follower_catches_up_from_log() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     let before = cluster.register(0..300).await;
     cluster.assert_equal_states_at(before).await;
     let follower = cluster.follower().await;
@@ -66,7 +66,7 @@ async fn restarted_follower_catches_up_from_log() {
 /// bypass the backoff and reconnect in a busy loop.
 #[tokio::test]
 async fn unreachable_node_is_retried_with_pauses() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
@@ -83,7 +83,7 @@ async fn unreachable_node_is_retried_with_pauses() {
 
 #[tokio::test]
 async fn greeting_makes_leader_reconnect_immediately() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let follower = cluster.follower().await;
     cluster.kill(follower);
@@ -93,7 +93,7 @@ async fn greeting_makes_leader_reconnect_immediately() {
     let mut duration = Vec::new();
     for _ in 0..GREETINGS {
         let (before, started_at) = (cluster.connection_attempts.load(Ordering::Relaxed), Instant::now());
-        leader.greeted(greeting).await;
+        leader.peer_started(greeting).await;
         eventually("heartbeats and the log stream connect", async || {
             (cluster.connection_attempts.load(Ordering::Relaxed) >= before + 2).then_some(())
         })
@@ -121,14 +121,14 @@ async fn greeting_starts_election_without_leader() {
         cluster.start(at).await;
     }
     assert_eq!(cluster.node(2).raft.leadership().borrow().leader, None);
-    cluster.node(2).raft.greeted(NodeId(2)).await;
+    cluster.node(2).raft.peer_started(NodeId(2)).await;
     let (leader, term) = cluster.leader().await;
     assert_eq!(leader, 2);
 
     // A greeting must not trigger an election while there is a leader.
     cluster.start(0).await;
     for at in [0, 1, 2] {
-        cluster.node(at).raft.greeted(NodeId(1)).await;
+        cluster.node(at).raft.peer_started(NodeId(1)).await;
     }
     let last = cluster.register(10..20).await;
     cluster.assert_equal_states_at(last).await;
@@ -192,7 +192,7 @@ fn deleted_but_open(directory: &Path) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn acknowledged_writes_survive_kill_of_all_nodes() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..200).await;
     (0..3).for_each(|at| cluster.kill(at));
     for at in 0..3 {
@@ -207,7 +207,7 @@ async fn acknowledged_writes_survive_kill_of_all_nodes() {
 
 #[tokio::test]
 async fn killed_leader_is_replaced_quickly() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..50).await;
     let (leader, term) = cluster.leader().await;
     cluster.kill(leader);
@@ -224,7 +224,7 @@ async fn killed_leader_is_replaced_quickly() {
 
 #[tokio::test]
 async fn proposal_for_another_term_is_rejected() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_size(3).await;
     let (leader, term) = cluster.leader().await;
     for other in [Term(term.0 - 1), Term(term.0 + 1)] {
         let rejected = cluster
@@ -250,7 +250,7 @@ async fn proposal_for_another_term_is_rejected() {
 
 #[tokio::test]
 async fn entries_are_appended_in_call_order() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::with_size(1).await;
     let (leader, term) = cluster.leader().await;
     let raft = &cluster.node(leader).raft;
     let proposals: Vec<_> = (0..20)
@@ -273,7 +273,7 @@ async fn entries_are_appended_in_call_order() {
 
 #[tokio::test]
 async fn abandoned_proposal_is_still_applied() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::with_size(1).await;
     let (leader, term) = cluster.leader().await;
     drop(cluster.node(leader).raft.propose(term, register_entry(1)));
     eventually("the entry is applied", async || {
@@ -284,7 +284,7 @@ async fn abandoned_proposal_is_still_applied() {
 
 #[tokio::test]
 async fn leader_without_quorum_rejects_proposals_and_reads() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let (leader, term) = cluster.leader().await;
     let raft = cluster.node(leader).raft.clone();
@@ -324,7 +324,7 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
 
 #[tokio::test]
 async fn confirming_follower_completes_the_read_quorum() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     // Write two rounds, so that the leader has recorded that the followers store the first round's entries.
     for numbers in [0..10, 10..20] {
         let last = cluster.register(numbers).await;
@@ -379,7 +379,7 @@ async fn confirming_follower_completes_the_read_quorum() {
 
 #[tokio::test]
 async fn voters_of_new_leader_reject_the_old_one() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
     let (former, term) = cluster.leader().await;
@@ -473,7 +473,7 @@ async fn acknowledged_writes_survive_random_kills() {
 
 #[tokio::test]
 async fn leadership_is_transferred_on_request() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let (leader, term) = cluster.leader().await;
     assert!(
@@ -495,7 +495,7 @@ async fn leadership_is_transferred_on_request() {
 
 #[tokio::test]
 async fn leader_knows_which_voters_have_space() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let (leader, _) = cluster.leader().await;
     let leader = &cluster.node(leader).raft;
@@ -522,7 +522,7 @@ async fn leader_knows_which_voters_have_space() {
 
 #[tokio::test]
 async fn exhausted_node_counts_towards_no_quorum() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
     let (leader, _) = cluster.leader().await;
@@ -566,7 +566,7 @@ async fn leader_purges_its_log_while_follower_is_exhausted() {
 
 #[tokio::test]
 async fn exhausted_leader_transfers_its_leadership_to_full_voter() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
     let (former, term) = cluster.leader().await;
@@ -583,7 +583,7 @@ async fn exhausted_leader_transfers_its_leadership_to_full_voter() {
 
 #[tokio::test]
 async fn leader_with_full_disk_transfers_its_leadership() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
     let (former, term) = cluster.leader().await;
@@ -599,7 +599,7 @@ async fn leader_with_full_disk_transfers_its_leadership() {
 
 #[tokio::test]
 async fn follower_with_lost_records_is_quarantined() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::with_size(3).await;
     let early = cluster.register(0..20).await;
     cluster.assert_equal_states_at(early).await;
     let (leader, term) = cluster.leader().await;

@@ -15,8 +15,8 @@ use roster::{
         Selector, ServiceName, Status, Ttl,
     },
     registry::{
-        Command, CommandReply, FieldProblem, FirstOutcome, Format, Outcome, RegisterEffect, Rejection,
-        RememberedRequest, RenewalOutcome, Settings, SettingsChange, SnapshotItem,
+        Command, CommandReply, DedupEntry, FieldProblem, FirstOutcome, Format, Outcome, RegisterEffect, Rejection,
+        RenewalOutcome, Settings, SettingsChange, SnapshotItem,
     },
     wire::{
         ApiError, DecodeError, Reason, WriteOutcome, instance, log, member,
@@ -201,7 +201,7 @@ fn snapshot_item() -> impl Strategy<Value = SnapshotItem> {
             first_outcome()
         )
             .prop_map(|(id, checksum, applied_at, revision, outcome)| {
-                SnapshotItem::Request(RememberedRequest {
+                SnapshotItem::Request(DedupEntry {
                     id: RequestId(id),
                     checksum,
                     applied_at: LeaseTime(applied_at),

@@ -15,7 +15,7 @@ use tonic::{Streaming, transport::Channel};
 
 use crate::{
     harness::processes::{Cluster, Node, TIMEOUT},
-    support::{list_all, next, register, span},
+    support::{list_all, next, proto_duration, register},
 };
 
 /// Grants shared leases.
@@ -23,7 +23,7 @@ async fn grant(client: &mut LeasesClient<Channel>, ttl: Duration, count: usize) 
     let mut granted = Vec::new();
     for _ in 0..count {
         let request = GrantLeaseRequest {
-            ttl: Some(span(ttl)),
+            ttl: Some(proto_duration(ttl)),
             lease_id: 0,
             ..Default::default()
         };
@@ -169,7 +169,9 @@ async fn leader_change_does_not_restart_ttl() {
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
     let mut request = register("web", "dead-client");
-    request.hold = Some(Hold::OwnLease(OwnLease { ttl: Some(span(TTL)) }));
+    request.hold = Some(Hold::OwnLease(OwnLease {
+        ttl: Some(proto_duration(TTL)),
+    }));
     let mut client = cluster.nodes[other].registry().await;
     let sent = Instant::now();
     client.register(request).await.expect("the registration succeeds");

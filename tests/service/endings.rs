@@ -17,7 +17,7 @@ use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus,
 
 use crate::{
     harness::processes::{Cluster, Node, TIMEOUT},
-    support::{error_detail, key, next, of, put, record, register, span, watch_of},
+    support::{error_detail, key, next, of, proto_duration, put, record, register, watch_of},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,7 +26,7 @@ async fn minority_reports_missing_quorum() {
     let mut registry = cluster.nodes[0].registry().await;
     let mut leases = cluster.nodes[0].leases().await;
     put(&mut registry, record("web", "a", 0)).await;
-    let ttl = Some(span(Duration::from_secs(4)));
+    let ttl = Some(proto_duration(Duration::from_secs(4)));
     let granted = leases
         .grant_lease(GrantLeaseRequest {
             ttl,
@@ -81,7 +81,7 @@ async fn minority_reports_missing_quorum() {
 
 async fn watch_with_max_age(client: &mut RegistryClient<Channel>, max_age: Duration) -> Streaming<WatchResponse> {
     let request = WatchRequest {
-        max_age: Some(span(max_age)),
+        max_age: Some(proto_duration(max_age)),
         ..watch_of("web")
     };
     client.watch(request).await.expect("the watch starts").into_inner()
@@ -148,7 +148,7 @@ async fn stale_lists_still_work(client: &mut RegistryClient<Channel>) {
     );
     assert_eq!(page.instances.len(), 1);
     let rejected = client
-        .list(list(read(Some(span(Duration::from_secs(1))))))
+        .list(list(read(Some(proto_duration(Duration::from_secs(1))))))
         .await
         .expect_err("the state is too old");
     assert_eq!(error_detail(&rejected).reason, Reason::TooStale);

@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     harness::processes::Cluster,
-    support::{error_detail, next, span},
+    support::{error_detail, next, proto_duration},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -23,7 +23,7 @@ async fn renewal_results_are_in_request_order() {
     let mut client = cluster.nodes[0].leases().await;
     let mut granted = Vec::new();
     for seconds in [30, 9] {
-        let ttl = Some(span(Duration::from_secs(seconds)));
+        let ttl = Some(proto_duration(Duration::from_secs(seconds)));
         let lease = client
             .grant_lease(GrantLeaseRequest {
                 ttl,
@@ -56,7 +56,7 @@ async fn renewal_results_are_in_request_order() {
     assert_eq!(outcomes, [Renewed, NotFound, NotFound, Renewed, NotFound, Renewed]);
     assert_eq!(
         response.renew_after,
-        Some(span(Duration::from_secs(3))),
+        Some(proto_duration(Duration::from_secs(3))),
         "renew_after is a third of the shortest TTL"
     );
     assert!(response.header.is_some());
@@ -67,7 +67,7 @@ async fn keep_alive_is_pipelined_and_echoes_seq() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].leases().await;
     let grant = GrantLeaseRequest {
-        ttl: Some(span(Duration::from_secs(30))),
+        ttl: Some(proto_duration(Duration::from_secs(30))),
         ..Default::default()
     };
     let lease_id = client

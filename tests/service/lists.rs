@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 use crate::{
     harness::processes::Cluster,
-    support::{error_detail, of, put, record, span},
+    support::{error_detail, of, proto_duration, put, record},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,7 +70,7 @@ async fn every_list_continues_after_last_page() {
     let cluster = Cluster::start(1).await;
     let mut registry = cluster.nodes[0].registry().await;
     let mut leases = cluster.nodes[0].leases().await;
-    let ttl = Some(span(Duration::from_secs(60)));
+    let ttl = Some(proto_duration(Duration::from_secs(60)));
     let mut granted = Vec::new();
     for _ in 0..5 {
         let lease = leases

@@ -27,13 +27,13 @@ pub(crate) fn of(service: &str) -> Selector {
 pub(crate) fn watch_of(service: &str) -> WatchRequest {
     WatchRequest {
         selector: Some(of(service)),
-        progress_interval: Some(span(Duration::from_millis(100))),
+        progress_interval: Some(proto_duration(Duration::from_millis(100))),
         ..WatchRequest::default()
     }
 }
 
-pub(crate) fn span(span: Duration) -> prost_types::Duration {
-    prost_types::Duration::try_from(span).expect("the duration is in range")
+pub(crate) fn proto_duration(duration: Duration) -> prost_types::Duration {
+    prost_types::Duration::try_from(duration).expect("the duration is in range")
 }
 
 pub(crate) fn key(service: &str, id: &str) -> InstanceKey {

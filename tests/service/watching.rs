@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::{
     harness::processes::Cluster,
-    support::{View, error_detail, key, next, next_step, of, put, record, span, watch_of},
+    support::{View, error_detail, key, next, next_step, of, proto_duration, put, record, watch_of},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -130,7 +130,7 @@ async fn first_message_is_immediate_without_changes() {
     ] {
         let request = WatchRequest {
             start,
-            progress_interval: Some(span(Duration::from_secs(3_600))),
+            progress_interval: Some(proto_duration(Duration::from_secs(3_600))),
             ..watch_of("none")
         };
         let mut watch = client.watch(request).await.expect("the watch starts").into_inner();

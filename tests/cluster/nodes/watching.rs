@@ -16,7 +16,7 @@ use roster::{
 use tonic::Streaming;
 
 use super::fixture::{deregister, put, put_many, registry, run_test};
-use crate::support::{View, next, of, span};
+use crate::support::{View, next, of, proto_duration};
 
 /// The length of the client's stall. A healthy node confirms that its state is fresh about every 0.5 s, so it does so
 /// several times during the stall.
@@ -28,7 +28,7 @@ const SEND_BUFFER_LEN: u64 = 4;
 async fn watch(client: &mut RegistryClient<Api>, progress: Duration) -> Streaming<WatchResponse> {
     let request = WatchRequest {
         selector: Some(of("web")),
-        progress_interval: Some(span(progress)),
+        progress_interval: Some(proto_duration(progress)),
         ..WatchRequest::default()
     };
     client.watch(request).await.unwrap().into_inner()

@@ -284,8 +284,8 @@ impl Consensus for PeerWrapper {
         })
     }
 
-    fn greeted(&self, from: NodeId) -> BoxFuture<'static, ()> {
-        self.raft.greeted(from)
+    fn peer_started(&self, from: NodeId) -> BoxFuture<'static, ()> {
+        self.raft.peer_started(from)
     }
 
     fn transfer_leader(

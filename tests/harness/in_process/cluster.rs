@@ -149,7 +149,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts a cluster of `size` nodes with the default settings.
-    pub(crate) async fn of(size: u64) -> Self {
+    pub(crate) async fn with_size(size: u64) -> Self {
         Self::with_settings(size, Settings::default()).await
     }
 

@@ -15,7 +15,7 @@ pub(crate) fn assert_invariants(state: &State) {
     assert_same(state.namespaces(None), rebuilt.namespaces(None));
     assert_same(state.leases(None), rebuilt.leases(None));
     assert_eq!(state.lease_count(), rebuilt.lease_count());
-    assert_eq!(state.remembered_bytes(), rebuilt.remembered_bytes());
+    assert_eq!(state.dedup_bytes(), rebuilt.dedup_bytes());
     for lease in state.leases(None) {
         assert_eq!(state.lease(lease.lease_id), Some(lease));
         let keys = |state| State::lease_instances(state, lease.lease_id, None);

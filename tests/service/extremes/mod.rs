@@ -22,7 +22,7 @@ use tonic::{Code, Status, metadata::MetadataMap, transport::Channel};
 use self::variants::{Variant, variants};
 use crate::{
     harness::processes::{Cluster, Node},
-    support::{key, list_all, of, put, record, span},
+    support::{key, list_all, of, proto_duration, put, record},
 };
 
 /// A lease that exists before each request.
@@ -94,7 +94,7 @@ impl Fixture {
         }
         let grant = v1::GrantLeaseRequest {
             lease_id: LEASE,
-            ttl: Some(span(Duration::from_secs(86_400))),
+            ttl: Some(proto_duration(Duration::from_secs(86_400))),
             ..Default::default()
         };
         self.leases.grant_lease(grant).await.expect("the grant succeeds");
@@ -208,7 +208,7 @@ fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
 fn valid_read() -> Option<v1::ReadOptions> {
     Some(v1::ReadOptions {
         consistency: v1::read_options::Consistency::Stale.into(),
-        max_age: Some(span(Duration::from_secs(5))),
+        max_age: Some(proto_duration(Duration::from_secs(5))),
         min_revision: 1,
     })
 }
@@ -217,8 +217,8 @@ fn valid_watch() -> v1::WatchRequest {
     v1::WatchRequest {
         selector: Some(of("there")),
         start: Some(v1::watch_request::Start::Snapshot(true)),
-        progress_interval: Some(span(Duration::from_secs(1))),
-        max_age: Some(span(Duration::from_secs(5))),
+        progress_interval: Some(proto_duration(Duration::from_secs(1))),
+        max_age: Some(proto_duration(Duration::from_secs(5))),
     }
 }
 
@@ -270,7 +270,7 @@ fn valid_write(method: &MethodDescriptor) -> DynamicMessage {
             &input,
             &v1::GrantLeaseRequest {
                 lease_id: LEASE + 1,
-                ttl: Some(span(Duration::from_secs(3_600))),
+                ttl: Some(proto_duration(Duration::from_secs(3_600))),
                 ..Default::default()
             },
         ),

@@ -14,11 +14,11 @@ use super::{
 };
 use crate::{
     model::{LeaseId, LeaseTime, LogIndex, Revision},
-    registry::{CommandReply, FirstOutcome, RememberedRequest},
+    registry::{CommandReply, DedupEntry, FirstOutcome},
 };
 
-pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::RequestItem {
-    let RememberedRequest {
+pub(super) fn request_item_to_proto(request: &DedupEntry) -> internal::RequestItem {
+    let DedupEntry {
         id,
         checksum,
         applied_at,
@@ -64,7 +64,7 @@ pub(super) fn request_item_to_proto(request: &RememberedRequest) -> internal::Re
     }
 }
 
-pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<RememberedRequest, DecodeError> {
+pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<DedupEntry, DecodeError> {
     let internal::RequestItem {
         request_id,
         checksum,
@@ -91,7 +91,7 @@ pub(super) fn request_item_from_proto(item: internal::RequestItem) -> Result<Rem
             (revision, FirstOutcome::Other(result))
         }
     };
-    Ok(RememberedRequest {
+    Ok(DedupEntry {
         id: id.ok_or_else(|| missing_field("request.request_id"))?,
         checksum,
         applied_at: LeaseTime(applied_ns),
