@@ -8,22 +8,20 @@ pub struct Header {
     /// The name of the node that responded.
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
-    /// The Raft term of that node.
+    /// The Raft term of the responding node.
     #[prost(int64, tag = "3")]
     pub term: i64,
-    /// The revision of the registry that the response reflects. For a write, this is the revision after the write. Each
-    /// command that changes something increments the revision by one, and so does the end of each lease. It never goes
-    /// back.
+    /// The registry revision that the response reflects. For a write, this is the revision after the write. The revision
+    /// increases by one whenever a command changes something or a lease ends. It never decreases.
     #[prost(int64, tag = "4")]
     pub revision: i64,
-    /// Whether the response comes from the node's own state and may be outdated. If false, the response is linearizable.
+    /// True if the response was served from local state and may be outdated. False if the response is linearizable.
     #[prost(bool, tag = "5")]
     pub stale: bool,
-    /// The maximum age of the state that a stale response reflects. Unset if the age is unknown, or if the response isn't
-    /// stale.
+    /// An upper bound on the age of a stale response. Unset if the age is unknown or the response isn't stale.
     #[prost(message, optional, tag = "6")]
     pub age: ::core::option::Option<::prost_types::Duration>,
-    /// The name of the current leader. Empty if the node knows none.
+    /// The name of the current leader. Empty if the leader is unknown.
     #[prost(string, tag = "7")]
     pub leader: ::prost::alloc::string::String,
 }
@@ -48,7 +46,7 @@ pub struct ReadOptions {
     #[prost(message, optional, tag = "2")]
     pub max_age: ::core::option::Option<::prost_types::Duration>,
     /// The minimum revision that the response must reflect. The node waits until it has applied this revision. To read
-    /// your own writes at any node, set this to the revision in the response to the write. 0 means no minimum.
+    /// your own writes on any node, set this to the revision returned by the write. 0 means no minimum.
     #[prost(int64, tag = "3")]
     pub min_revision: i64,
 }
@@ -72,7 +70,7 @@ pub mod read_options {
         Unspecified = 0,
         /// The response reflects every write that was acknowledged before the read arrived. The read fails without a quorum.
         Linearizable = 1,
-        /// The response reflects the node's own state, and reports how old that can be. The read works without a quorum.
+        /// The response reflects the node's local state and includes an upper bound on its age. Works without a quorum.
         Stale = 2,
     }
     impl Consistency {
@@ -108,7 +106,7 @@ impl ::prost::Name for ReadOptions {
         "/roster.v1.ReadOptions".into()
     }
 }
-/// A position in the history of a cluster, after which a watch can start.
+/// A point in a cluster's history, used to start or resume a watch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Position {
     /// The id of the cluster, as in Header.
@@ -165,9 +163,9 @@ pub mod member {
     pub enum Role {
         /// Never sent.
         Unspecified = 0,
-        /// The node votes and counts for the quorum.
+        /// The node votes and counts towards the quorum.
         Voter = 1,
-        /// The node receives the log, but doesn't vote or count for the quorum.
+        /// The node receives the log, but doesn't vote or count towards the quorum.
         Learner = 2,
     }
     impl Role {
@@ -261,7 +259,7 @@ pub struct GetNodeStatusResponse {
     /// The role of the node in its current term: "leader", "follower", "candidate", "learner" or "stopped".
     #[prost(string, tag = "3")]
     pub role: ::prost::alloc::string::String,
-    /// The name of the current leader. Empty if the node knows none.
+    /// The name of the current leader. Empty if the leader is unknown.
     #[prost(string, tag = "4")]
     pub leader: ::prost::alloc::string::String,
     /// The last index in the node's log.
@@ -270,10 +268,10 @@ pub struct GetNodeStatusResponse {
     /// The last log index that the node has applied.
     #[prost(int64, tag = "6")]
     pub applied_index: i64,
-    /// The time since the node last heard from a quorum. Unset if it hasn't since it started.
+    /// The time since the node last heard from a quorum. Unset if there has been no contact since startup.
     #[prost(message, optional, tag = "7")]
     pub since_quorum: ::core::option::Option<::prost_types::Duration>,
-    /// Whether lease time advances, as far as the node knows. While it stands still, no lease expires.
+    /// True if lease time is advancing, as far as this node knows. No lease expires while lease time is paused.
     #[prost(bool, tag = "8")]
     pub lease_clock_running: bool,
     /// The time since the node started.
@@ -290,30 +288,28 @@ impl ::prost::Name for GetNodeStatusResponse {
         "/roster.v1.GetNodeStatusResponse".into()
     }
 }
-/// The replicated settings, which are the same on all nodes. Responses contain all of them.
+/// The replicated settings, which are the same on all nodes. Every field is set in responses.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settings {
     /// The maximum number of instances in the cluster: 1 to 10,000,000. The default is 2,000,000.
     #[prost(int64, optional, tag = "1")]
     pub max_instances: ::core::option::Option<i64>,
-    /// The maximum number of leases in the cluster, including the leases of single instances: 1 to 10,000,000. The default
-    /// is 1,000,000.
+    /// The maximum number of leases in the cluster, including dedicated leases: 1 to 10,000,000. The default is 1,000,000.
     #[prost(int64, optional, tag = "2")]
     pub max_leases: ::core::option::Option<i64>,
     /// The maximum number of instances per lease: 1 to 100,000. The default is 10,000.
     #[prost(int64, optional, tag = "3")]
     pub max_instances_per_lease: ::core::option::Option<i64>,
-    /// The maximum number of removed instances whose incarnations are remembered (see Instance.incarnation): 1,000 to
-    /// 1,000,000. Beyond it, the oldest are forgotten. The default is 100,000.
+    /// The maximum number of fences kept for removed instances (see Instance.incarnation): 1,000 to 1,000,000. The oldest
+    /// are evicted first. The default is 100,000.
     #[prost(int64, optional, tag = "4")]
     pub max_fences: ::core::option::Option<i64>,
-    /// The newest format of the log and the snapshots that the cluster may use. The default is 0, which means the newest
-    /// format that all nodes support. To be able to return to the old version after an upgrade, set this to the current
-    /// format before the upgrade.
+    /// The newest log and snapshot format that the cluster may use. The default, 0, means the newest format that all nodes
+    /// support. To keep rollback possible, set this to the current format before upgrading.
     #[prost(uint32, optional, tag = "5")]
     pub format_max: ::core::option::Option<u32>,
-    /// The maximum number of calls whose `request_id` is remembered: 10,000 to 1,000,000. Beyond it, the oldest are
-    /// forgotten. The default is 250,000.
+    /// The maximum number of request ids kept for deduplication: 10,000 to 1,000,000. The oldest are evicted first. The
+    /// default is 250,000.
     #[prost(int64, optional, tag = "7")]
     pub max_remembered_requests: ::core::option::Option<i64>,
 }
@@ -353,8 +349,8 @@ pub struct GetSettingsResponse {
     /// The current settings.
     #[prost(message, optional, tag = "2")]
     pub settings: ::core::option::Option<Settings>,
-    /// The current format of the log and the snapshots. It increases after an upgrade, once all nodes support a newer
-    /// format and if `format_max` allows it.
+    /// The current log and snapshot format. It increases once all nodes support a newer format, unless `format_max`
+    /// prevents it.
     #[prost(uint32, tag = "3")]
     pub format: u32,
 }
@@ -374,7 +370,7 @@ pub struct ChangeSettingsRequest {
     /// The settings to change. Unset fields keep their values.
     #[prost(message, optional, tag = "1")]
     pub settings: ::core::option::Option<Settings>,
-    /// Identifies the call, as in RegisterRequest.
+    /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
 }
@@ -411,8 +407,8 @@ impl ::prost::Name for ChangeSettingsResponse {
 /// A request for a hash of the state of the node that receives it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStateHashRequest {
-    /// The log index at which to hash the state. The node waits until it has applied this index, and rejects an earlier
-    /// one with INVALID_FIELD. 0 means the last applied index.
+    /// The log index at which to hash the state. The node waits until it has applied this index. If it is already past the
+    /// index, the call fails with INVALID_FIELD. 0 means the last applied index.
     #[prost(int64, tag = "1")]
     pub at_index: i64,
 }
@@ -449,7 +445,7 @@ impl ::prost::Name for GetStateHashResponse {
         "/roster.v1.GetStateHashResponse".into()
     }
 }
-/// The key of an instance. See roster.proto for the rules for names. Keys are ordered by namespace, service and id.
+/// The key of an instance. See roster.proto for the naming rules. Keys are ordered by namespace, service and id.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InstanceKey {
     /// The namespace of the service. Empty means "default". Services with the same name in different namespaces are
@@ -459,8 +455,8 @@ pub struct InstanceKey {
     /// The name of the service that the instance provides, such as "helloworld.Greeter". Required.
     #[prost(string, tag = "2")]
     pub service: ::prost::alloc::string::String,
-    /// The id of the instance within the service, such as "10.0.0.7:8080". In Register and BatchRegister, empty means that
-    /// the server chooses an id. Otherwise, it is required.
+    /// The id of the instance within the service, such as "10.0.0.7:8080". Required, except in Register and BatchRegister,
+    /// where the server generates an id if this is empty.
     #[prost(string, tag = "3")]
     pub id: ::prost::alloc::string::String,
 }
@@ -486,7 +482,7 @@ pub struct Port {
     /// The protocol, such as "tcp", "udp" or "http2". Optional free text of at most 64 bytes.
     #[prost(string, tag = "3")]
     pub protocol: ::prost::alloc::string::String,
-    /// The address of the port, if it differs from the address of the instance. Empty means that it doesn't.
+    /// Overrides the instance's address for this port. Optional.
     #[prost(string, tag = "4")]
     pub address: ::prost::alloc::string::String,
 }
@@ -500,8 +496,8 @@ impl ::prost::Name for Port {
         "/roster.v1.Port".into()
     }
 }
-/// A registered instance of a service. The fields that its owner sets take at most 64 KiB when encoded. The server sets
-/// the output-only fields, and ignores them in requests.
+/// A registered instance of a service. The client-supplied fields are limited to 64 KiB in total when encoded.
+/// Output-only fields are set by the server and ignored in requests.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Instance {
     /// The key of the instance. Required.
@@ -528,7 +524,7 @@ pub struct Instance {
     /// Labels for selecting instances: at most 64, with 1 to 64 bytes each. Duplicates are ignored.
     #[prost(string, repeated, tag = "8")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Any other data for clients: at most 64 entries, with keys of 1 to 64 bytes and values of at most 4 KiB.
+    /// Arbitrary data for clients: at most 64 entries, with keys of 1 to 64 bytes and values of at most 4 KiB.
     #[prost(btree_map = "string, string", tag = "9")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -537,16 +533,16 @@ pub struct Instance {
     /// The status of the instance. The default is UP.
     #[prost(enumeration = "instance::Status", tag = "10")]
     pub status: i32,
-    /// A number that the owner increases each time the instance starts again. The start time is a good choice. It keeps an
-    /// old process from changing the record of its successor: a write with a smaller incarnation than the record's is
-    /// rejected with FENCED, also for 24 h after the record was removed. After a Deregister, the same incarnation is
-    /// rejected, too. 0 means no incarnation, and can't replace a record that has one.
+    /// A fencing token that keeps an old process from modifying its successor's record. The owner increases it on every
+    /// restart; the start time is a good choice. A write with a lower incarnation than the record's is rejected with
+    /// FENCED, and this continues for 24 h after the record is removed. After a Deregister, the deregistered incarnation
+    /// is rejected too. 0 means no incarnation; such a registration can't replace a record that has an incarnation.
     #[prost(int64, tag = "11")]
     pub incarnation: i64,
     /// Output only: the id of the lease that holds the instance. 0 means that the instance is permanent.
     #[prost(int64, tag = "20")]
     pub lease_id: i64,
-    /// Output only: the TTL of that lease. Unset if the instance is permanent.
+    /// Output only: the TTL of the instance's lease. Unset if the instance is permanent.
     #[prost(message, optional, tag = "21")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Output only: the revision at which the instance was created.
@@ -555,10 +551,10 @@ pub struct Instance {
     /// Output only: the revision of the last change.
     #[prost(int64, tag = "23")]
     pub mod_revision: i64,
-    /// Output only: the time at which the instance was created, by the leader's wall clock. It is for information only.
+    /// Output only: the creation time, according to the leader's wall clock. Informational only.
     #[prost(message, optional, tag = "24")]
     pub registered_at: ::core::option::Option<::prost_types::Timestamp>,
-    /// Output only: the time of the last change, by the leader's wall clock. It is for information only.
+    /// Output only: the time of the last change, according to the leader's wall clock. Informational only.
     #[prost(message, optional, tag = "25")]
     pub updated_at: ::core::option::Option<::prost_types::Timestamp>,
 }
@@ -578,13 +574,13 @@ pub mod instance {
     )]
     #[repr(i32)]
     pub enum Status {
-        /// UP in a Register, and no change in an Update. Responses never contain it.
+        /// Means UP in a Register and "no change" in an Update. Never appears in responses.
         Unspecified = 0,
         /// The instance is starting and can't receive traffic yet.
         Starting = 1,
         /// The instance can receive traffic.
         Up = 2,
-        /// The instance completes its current requests, but must not receive new ones.
+        /// The instance is finishing in-flight requests and must not receive new ones.
         Draining = 3,
         /// The instance can't receive traffic.
         Down = 4,
@@ -626,7 +622,7 @@ impl ::prost::Name for Instance {
         "/roster.v1.Instance".into()
     }
 }
-/// A lease that belongs to a single instance, and starts and ends with it.
+/// A dedicated lease, which is created and removed together with a single instance.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OwnLease {
     /// The time to live: the lease expires unless it is renewed within this time. 1 s to 24 h in whole milliseconds. The
@@ -644,24 +640,24 @@ impl ::prost::Name for OwnLease {
         "/roster.v1.OwnLease".into()
     }
 }
-/// A lease holds instances in the registry. They are removed when it ends.
+/// A lease keeps instances registered. They are removed when the lease expires or is revoked.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Lease {
-    /// The id of the lease. An id that the server chose is never reused. An id that a caller chose can be used for a new
-    /// lease after this one has ended.
+    /// The id of the lease. Server-assigned ids are never reused. A caller-chosen id can be reused once its lease has
+    /// ended.
     #[prost(int64, tag = "1")]
     pub lease_id: i64,
     /// The time to live: the lease expires unless it is renewed within this time.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
-    /// The time until the lease expires, in lease time. 0 s means that the lease is due: it ends soon, but can still be
+    /// The time until the lease expires, in lease time. 0 s means that the lease is about to expire but can still be
     /// renewed.
     #[prost(message, optional, tag = "3")]
     pub remaining: ::core::option::Option<::prost_types::Duration>,
     /// The number of instances that the lease holds.
     #[prost(int32, tag = "4")]
     pub instances: i32,
-    /// Whether the lease belongs to a single instance and ends with it.
+    /// True for a dedicated lease, which belongs to a single instance and is removed with it.
     #[prost(bool, tag = "5")]
     pub own: bool,
 }
@@ -678,14 +674,14 @@ impl ::prost::Name for Lease {
 /// A request to grant a lease that instances can share.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GrantLeaseRequest {
-    /// The id of the lease. 0 means that the server chooses one. Your own ids must be 2^62 or greater.
+    /// The id of the lease. 0 means that the server chooses one. Caller-chosen ids must be 2^62 or greater.
     #[prost(int64, tag = "1")]
     pub lease_id: i64,
     /// The time to live: the lease expires unless it is renewed within this time. 1 s to 24 h in whole milliseconds.
     /// Required.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
-    /// Identifies the call, as in RegisterRequest.
+    /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "3")]
     pub request_id: ::prost::alloc::string::String,
 }
@@ -722,13 +718,13 @@ impl ::prost::Name for GrantLeaseResponse {
         "/roster.v1.GrantLeaseResponse".into()
     }
 }
-/// A request to end a lease.
+/// A request to revoke a lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeLeaseRequest {
     /// The id of the lease. Required.
     #[prost(int64, tag = "1")]
     pub lease_id: i64,
-    /// Identifies the call, as in RegisterRequest.
+    /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
 }
@@ -748,7 +744,7 @@ pub struct RevokeLeaseResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Whether the lease existed.
+    /// True if the lease existed.
     #[prost(bool, tag = "2")]
     pub existed: bool,
     /// The number of instances that were removed with the lease.
@@ -777,7 +773,7 @@ pub struct GetLeaseRequest {
     /// The maximum number of instances on the page, as in ListRequest.
     #[prost(int32, tag = "3")]
     pub page_size: i32,
-    /// The token of the page, as in ListRequest.
+    /// The page token, as in ListRequest.
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
 }
@@ -803,7 +799,7 @@ pub struct GetLeaseResponse {
     /// The keys of the instances that the lease holds, in order.
     #[prost(message, repeated, tag = "3")]
     pub instances: ::prost::alloc::vec::Vec<InstanceKey>,
-    /// The token of the next page, as in ListResponse.
+    /// The token for the next page, as in ListResponse.
     #[prost(string, tag = "4")]
     pub next_page_token: ::prost::alloc::string::String,
 }
@@ -826,7 +822,7 @@ pub struct ListLeasesRequest {
     /// The maximum number of leases on the page, as in ListRequest.
     #[prost(int32, tag = "2")]
     pub page_size: i32,
-    /// The token of the page, as in ListRequest.
+    /// The page token, as in ListRequest.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
 }
@@ -849,7 +845,7 @@ pub struct ListLeasesResponse {
     /// The leases, ordered by id.
     #[prost(message, repeated, tag = "2")]
     pub leases: ::prost::alloc::vec::Vec<Lease>,
-    /// The token of the next page, as in ListResponse.
+    /// The token for the next page, as in ListResponse.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
 }
@@ -866,7 +862,7 @@ impl ::prost::Name for ListLeasesResponse {
 /// A request to renew leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewRequest {
-    /// A number of your choice, which the response repeats. It shows which request the response acknowledges.
+    /// A client-chosen sequence number. The server echoes it so that responses can be matched to requests.
     #[prost(int64, tag = "1")]
     pub seq: i64,
     /// The ids of the leases: at most 10,000.
@@ -889,7 +885,7 @@ pub struct RenewResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// The `seq` of the request. The TTLs of the renewed leases count from the time at which that request was sent.
+    /// The `seq` of the request. The TTLs of the renewed leases run from when that request was sent.
     #[prost(int64, tag = "2")]
     pub seq: i64,
     /// One result for each id, in the order of the request.
@@ -922,8 +918,8 @@ pub struct RenewResult {
     /// The TTL of the lease, if it was renewed.
     #[prost(message, optional, tag = "3")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
-    /// The number of instances that the lease still holds, if it was renewed. If it is smaller than the number that you
-    /// registered, register the instances again.
+    /// The number of instances still attached to the lease, if it was renewed. If this is fewer than you registered,
+    /// re-register your instances.
     #[prost(int32, tag = "4")]
     pub instances: i32,
 }
@@ -945,11 +941,12 @@ pub mod renew_result {
     pub enum Outcome {
         /// Never sent.
         Unspecified = 0,
-        /// The lease was renewed. Its TTL counts from the time at which the request was sent.
+        /// The lease was renewed. Its TTL runs from when the request was sent.
         Renewed = 1,
         /// The lease has ended or never existed. Register the instances again.
         NotFound = 2,
-        /// The renewal wasn't committed within min(2 s, TTL / 4). It may still take effect, but try another node.
+        /// The renewal wasn't committed within min(2 s, TTL / 4). It may still take effect, but you should retry on another
+        /// node.
         Unconfirmed = 3,
     }
     impl Outcome {
@@ -987,29 +984,28 @@ impl ::prost::Name for RenewResult {
         "/roster.v1.RenewResult".into()
     }
 }
-/// Selects instances. A node rejects a selector with a scope, field name or operator that it doesn't know, instead of
-/// ignoring the condition.
+/// Selects instances. An unknown scope, field name or operator is rejected rather than ignored.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Selector {
     /// The namespace of the instances. Empty means "default".
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
-    /// Whether to select instances from all namespaces. If true, `namespace` must be empty.
+    /// If true, selects instances in all namespaces, and `namespace` must be empty.
     #[prost(bool, tag = "2")]
     pub all_namespaces: bool,
-    /// Whether to select only instances that can receive traffic: they are UP and have a weight above 0.
+    /// If true, selects only instances that can receive traffic: those that are UP and have a weight above 0.
     #[prost(bool, tag = "6")]
     pub serving: bool,
-    /// Conditions that the instances must all satisfy: at most 32.
+    /// Up to 32 conditions. An instance must satisfy all of them.
     #[prost(message, repeated, tag = "7")]
     pub matches: ::prost::alloc::vec::Vec<Match>,
-    /// The services of the instances. One must be set.
+    /// The services to select from. Exactly one field must be set.
     #[prost(oneof = "selector::Scope", tags = "3, 4, 5")]
     pub scope: ::core::option::Option<selector::Scope>,
 }
 /// Nested message and enum types in `Selector`.
 pub mod selector {
-    /// The services of the instances. One must be set.
+    /// The services to select from. Exactly one field must be set.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Scope {
         /// The services with these names.
@@ -1200,10 +1196,10 @@ pub struct ListResponse {
     /// The instances, ordered by key.
     #[prost(message, repeated, tag = "2")]
     pub instances: ::prost::alloc::vec::Vec<Instance>,
-    /// The token of the next page. Empty if this is the last page.
+    /// The token for the next page. Empty if this is the last page.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
-    /// The position that all pages of the list reflect. A watch can start after it.
+    /// The position that all pages of the list reflect. Pass it as `after` to watch for later changes.
     #[prost(message, optional, tag = "4")]
     pub position: ::core::option::Option<Position>,
 }
@@ -1223,7 +1219,7 @@ pub struct ListServicesRequest {
     /// The namespace of the services. Empty means "default".
     #[prost(string, tag = "1")]
     pub namespace: ::prost::alloc::string::String,
-    /// Whether to list the services of all namespaces. If true, `namespace` must be empty.
+    /// If true, lists services in all namespaces, and `namespace` must be empty.
     #[prost(bool, tag = "2")]
     pub all_namespaces: bool,
     /// The consistency of the read.
@@ -1232,7 +1228,7 @@ pub struct ListServicesRequest {
     /// The maximum number of services on the page, as in ListRequest.
     #[prost(int32, tag = "4")]
     pub page_size: i32,
-    /// The token of the page, as in ListRequest.
+    /// The page token, as in ListRequest.
     #[prost(string, tag = "5")]
     pub page_token: ::prost::alloc::string::String,
 }
@@ -1246,7 +1242,7 @@ impl ::prost::Name for ListServicesRequest {
         "/roster.v1.ListServicesRequest".into()
     }
 }
-/// A service, and the number of its instances by status.
+/// A service and its instance counts by status.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ServiceSummary {
     /// The namespace of the service.
@@ -1267,7 +1263,7 @@ pub struct ServiceSummary {
     /// The number of instances that are DOWN.
     #[prost(int32, tag = "6")]
     pub down: i32,
-    /// The greatest `mod_revision` of the instances.
+    /// The highest `mod_revision` among the service's instances.
     #[prost(int64, tag = "7")]
     pub mod_revision: i64,
 }
@@ -1290,7 +1286,7 @@ pub struct ListServicesResponse {
     /// The services that have instances, ordered by namespace and name.
     #[prost(message, repeated, tag = "2")]
     pub services: ::prost::alloc::vec::Vec<ServiceSummary>,
-    /// The token of the next page, as in ListResponse.
+    /// The token for the next page, as in ListResponse.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
 }
@@ -1313,7 +1309,7 @@ pub struct ListNamespacesRequest {
     /// The maximum number of namespaces on the page, as in ListRequest.
     #[prost(int32, tag = "2")]
     pub page_size: i32,
-    /// The token of the page, as in ListRequest.
+    /// The page token, as in ListRequest.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
 }
@@ -1327,7 +1323,7 @@ impl ::prost::Name for ListNamespacesRequest {
         "/roster.v1.ListNamespacesRequest".into()
     }
 }
-/// A namespace, and the size of its content.
+/// A namespace and its service and instance counts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NamespaceSummary {
     /// The name of the namespace.
@@ -1359,7 +1355,7 @@ pub struct ListNamespacesResponse {
     /// The namespaces that have instances, ordered by name.
     #[prost(message, repeated, tag = "2")]
     pub namespaces: ::prost::alloc::vec::Vec<NamespaceSummary>,
-    /// The token of the next page, as in ListResponse.
+    /// The token for the next page, as in ListResponse.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
 }
@@ -1379,20 +1375,20 @@ pub struct WatchRequest {
     /// Selects the instances to watch. Required.
     #[prost(message, optional, tag = "1")]
     pub selector: ::core::option::Option<Selector>,
-    /// The interval of PROGRESS messages while nothing changes: 100 ms to 1 h. The default is 2 s.
+    /// The interval between PROGRESS messages on an idle watch: 100 ms to 1 h. The default is 2 s.
     #[prost(message, optional, tag = "5")]
     pub progress_interval: ::core::option::Option<::prost_types::Duration>,
     /// The maximum age of the node's state: 1 s or more. When the state becomes older, the watch ends with NO_QUORUM. 0 s
     /// means no limit. The default is 10 s.
     #[prost(message, optional, tag = "6")]
     pub max_age: ::core::option::Option<::prost_types::Duration>,
-    /// The start of the watch. The default is `snapshot`.
+    /// The starting point of the watch. The default is `snapshot`.
     #[prost(oneof = "watch_request::Start", tags = "2, 3, 4")]
     pub start: ::core::option::Option<watch_request::Start>,
 }
 /// Nested message and enum types in `WatchRequest`.
 pub mod watch_request {
-    /// The start of the watch. The default is `snapshot`.
+    /// The starting point of the watch. The default is `snapshot`.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Start {
         /// Start with a snapshot of the selected instances, followed by their changes. Must be true.
@@ -1432,7 +1428,7 @@ pub mod watch_many_request {
         /// Starts a watch.
         #[prost(message, tag = "1")]
         Create(super::CreateWatch),
-        /// Ends a watch.
+        /// Cancels a watch.
         #[prost(message, tag = "2")]
         Cancel(super::CancelWatch),
     }
@@ -1468,8 +1464,8 @@ impl ::prost::Name for CreateWatch {
         "/roster.v1.CreateWatch".into()
     }
 }
-/// A request to end a watch on a WatchMany stream. The last message of the watch is a CANCELED message with code 0. If
-/// the watch isn't open, the request has no effect.
+/// A request to cancel a watch on a WatchMany stream. The last message of the watch is a CANCELED message with code 0.
+/// If the watch isn't open, the request has no effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelWatch {
     /// The id of the watch.
@@ -1486,14 +1482,14 @@ impl ::prost::Name for CancelWatch {
         "/roster.v1.CancelWatch".into()
     }
 }
-/// A message of a watch.
+/// A message on a watch stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchResponse {
     /// The id of the watch on a WatchMany stream, or 0 on a Watch stream. A PROGRESS message with id 0 on a WatchMany
     /// stream applies to all of its watches.
     #[prost(int64, tag = "1")]
     pub watch_id: i64,
-    /// The response header. Its `age` is the maximum age of the view.
+    /// The response header. Its `age` is an upper bound on the age of the view.
     #[prost(message, optional, tag = "2")]
     pub header: ::core::option::Option<Header>,
     /// The type of the message.
@@ -1505,14 +1501,14 @@ pub struct WatchResponse {
     /// The position of the view after this message. Set only if `more` is false. The header contains the same revision.
     #[prost(message, optional, tag = "5")]
     pub position: ::core::option::Option<Position>,
-    /// Whether more messages of this step follow.
+    /// True if this step continues in the watch's next message.
     #[prost(bool, tag = "6")]
     pub more: bool,
     /// The reason why the view is replaced. Set only in the first SNAPSHOT message after a reset. Keep using the old view
     /// until the snapshot is complete.
     #[prost(message, optional, tag = "7")]
     pub reset: ::core::option::Option<Reset>,
-    /// CANCELED only: the reason why the watch ended. Code 0 means that the client ended it.
+    /// CANCELED only: the reason why the watch ended. Code 0 means that the client canceled it.
     #[prost(message, optional, tag = "8")]
     pub status: ::core::option::Option<::tonic_types::Status>,
 }
@@ -1534,11 +1530,11 @@ pub mod watch_response {
     pub enum Kind {
         /// Never sent.
         Unspecified = 0,
-        /// A part of a snapshot, which replaces the view. All changes are PUTs.
+        /// Part of a snapshot, which replaces the view. All changes are PUTs.
         Snapshot = 1,
-        /// A part of a step that updates the view.
+        /// Part of a step that updates the view.
         Changes = 2,
-        /// A sign that the watch is alive while nothing changes. The position may have advanced.
+        /// Sent periodically to show that an idle watch is still alive. The position may have advanced.
         Progress = 3,
         /// The end of the watch. `status` contains the reason.
         Canceled = 4,
@@ -1580,7 +1576,7 @@ impl ::prost::Name for WatchResponse {
         "/roster.v1.WatchResponse".into()
     }
 }
-/// The reason for a new snapshot on an existing watch, or instead of the changes after a position.
+/// Explains why the server sent a new snapshot instead of incremental changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Reset {
     /// The reason for the reset.
@@ -1607,7 +1603,7 @@ pub mod reset {
         Unspecified = 0,
         /// The changes after the watcher's position are no longer available.
         Compacted = 1,
-        /// The watcher read too slowly.
+        /// The watcher fell too far behind.
         Lagged = 2,
         /// The watcher's position belongs to another cluster.
         OtherCluster = 3,
@@ -1647,7 +1643,7 @@ impl ::prost::Name for Reset {
         "/roster.v1.Reset".into()
     }
 }
-/// A change of one instance.
+/// A change to one instance.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Change {
     /// The type of the change.
@@ -1684,9 +1680,9 @@ pub mod change {
     pub enum Kind {
         /// Never sent.
         Unspecified = 0,
-        /// The instance was created or changed, or is now selected.
+        /// The instance was created or changed, or now matches the selector.
         Put = 1,
-        /// The instance was removed, or is no longer selected.
+        /// The instance was removed, or no longer matches the selector.
         Remove = 2,
     }
     impl Kind {
@@ -1776,28 +1772,27 @@ impl ::prost::Name for Change {
 /// A request to register an instance.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterRequest {
-    /// The complete instance. It replaces an existing record with the same key, whatever lease that record has. Required.
+    /// The complete instance. It replaces any existing record with the same key, regardless of its lease. Required.
     #[prost(message, optional, tag = "1")]
     pub instance: ::core::option::Option<Instance>,
-    /// The `mod_revision` that the existing record must have, or 0 if there must be none. Otherwise, the request is
-    /// rejected with REVISION_MISMATCH. Unset means that any record may be replaced.
+    /// If set, the request fails with REVISION_MISMATCH unless the existing record has this `mod_revision`. Use 0 to
+    /// require that the instance doesn't exist yet.
     #[prost(int64, optional, tag = "5")]
     pub expected_mod_revision: ::core::option::Option<i64>,
-    /// Identifies the call. Use a new random string for each call, such as a UUID, and the same one for all of its
-    /// attempts. At most 128 bytes. An attempt that repeats an id within 60 s changes nothing and receives the first
-    /// outcome. See "Retries" in roster.proto.
+    /// An idempotency key of at most 128 bytes. Generate a random string, such as a UUID, for each call and reuse it for
+    /// retries. A retry within 60 s isn't applied again and returns the original outcome. See "Retries" in roster.proto.
     #[prost(string, tag = "6")]
     pub request_id: ::prost::alloc::string::String,
-    /// The lease that holds the instance. The default is an own lease with the default TTL.
+    /// The lease that holds the instance. The default is a dedicated lease with the default TTL.
     #[prost(oneof = "register_request::Hold", tags = "2, 3, 4")]
     pub hold: ::core::option::Option<register_request::Hold>,
 }
 /// Nested message and enum types in `RegisterRequest`.
 pub mod register_request {
-    /// The lease that holds the instance. The default is an own lease with the default TTL.
+    /// The lease that holds the instance. The default is a dedicated lease with the default TTL.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Hold {
-        /// An own lease, which starts and ends with the instance. Repeating the request renews it.
+        /// A dedicated lease, created and removed with the instance. Registering again renews it.
         #[prost(message, tag = "2")]
         OwnLease(super::OwnLease),
         /// The id of a shared lease from GrantLease.
@@ -1901,10 +1896,10 @@ impl ::prost::Name for RegisterResponse {
 /// A request to register several instances that share a lease or are permanent.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BatchRegisterRequest {
-    /// The instances: 1 to 1,000, with different keys.
+    /// The instances: 1 to 1,000, with distinct keys.
     #[prost(message, repeated, tag = "1")]
     pub instances: ::prost::alloc::vec::Vec<Instance>,
-    /// Identifies the call, as in RegisterRequest.
+    /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "4")]
     pub request_id: ::prost::alloc::string::String,
     /// The lease that holds the instances. One must be set.
@@ -1943,7 +1938,7 @@ pub struct BatchRegisterResponse {
     /// The ids of the instances in the order of the request, including ids that the server chose.
     #[prost(string, repeated, tag = "2")]
     pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Whether any instance was created or changed.
+    /// True if any instance was created or changed.
     #[prost(bool, tag = "3")]
     pub changed: bool,
 }
@@ -1987,14 +1982,13 @@ pub struct UpdateRequest {
     /// The keys of the metadata entries to remove. They are removed before `set_metadata` is applied.
     #[prost(string, repeated, tag = "8")]
     pub remove_metadata: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The `mod_revision` that the record must have. Otherwise, the request is rejected with REVISION_MISMATCH. Unset
-    /// means no check.
+    /// If set, the request fails with REVISION_MISMATCH unless the record has this `mod_revision`.
     #[prost(int64, optional, tag = "9")]
     pub expected_mod_revision: ::core::option::Option<i64>,
-    /// The incarnation of the caller. If the record's is greater, the request is rejected with FENCED. 0 means no check.
+    /// The caller's incarnation. The request fails with FENCED if the record has a higher one. 0 skips the check.
     #[prost(int64, tag = "10")]
     pub incarnation: i64,
-    /// Identifies the call, as in RegisterRequest.
+    /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "11")]
     pub request_id: ::prost::alloc::string::String,
 }
@@ -2017,7 +2011,7 @@ pub struct UpdateResponse {
     /// The instance after the update.
     #[prost(message, optional, tag = "2")]
     pub instance: ::core::option::Option<Instance>,
-    /// Whether the update changed anything.
+    /// True if the update changed anything.
     #[prost(bool, tag = "3")]
     pub changed: bool,
 }
@@ -2037,18 +2031,16 @@ pub struct DeregisterRequest {
     /// The key of the instance. Required.
     #[prost(message, optional, tag = "1")]
     pub key: ::core::option::Option<InstanceKey>,
-    /// The `mod_revision` that the record must have. Otherwise, the request is rejected with REVISION_MISMATCH. Unset
-    /// means no check.
+    /// If set, the request fails with REVISION_MISMATCH unless the record has this `mod_revision`.
     #[prost(int64, optional, tag = "2")]
     pub expected_mod_revision: ::core::option::Option<i64>,
-    /// The incarnation of the caller. If the record's is greater, the request is rejected with FENCED. 0 means no check.
+    /// The caller's incarnation. The request fails with FENCED if the record has a higher one. 0 skips the check.
     #[prost(int64, tag = "3")]
     pub incarnation: i64,
-    /// The id of the lease that must hold the instance. If another lease holds it, nothing is removed, and `existed` is
-    /// false. 0 means any lease.
+    /// If nonzero, the instance is removed only if it is attached to this lease. On a mismatch, `existed` is false.
     #[prost(int64, tag = "4")]
     pub lease_id: i64,
-    /// Identifies the call, as in RegisterRequest.
+    /// The idempotency key. See `request_id` in RegisterRequest.
     #[prost(string, tag = "5")]
     pub request_id: ::prost::alloc::string::String,
 }
@@ -2068,7 +2060,7 @@ pub struct DeregisterResponse {
     /// The response header.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<Header>,
-    /// Whether the instance existed, and was held by `lease_id` if that was set.
+    /// True if the instance existed and matched `lease_id`, if one was given.
     #[prost(bool, tag = "2")]
     pub existed: bool,
 }
@@ -2203,7 +2195,7 @@ pub mod registry_client {
                 .insert(GrpcMethod::new("roster.v1.Registry", "Register"));
             self.inner.unary(req, path, codec).await
         }
-        /// Registers up to 1,000 instances that share a lease or are permanent: all of them in one revision, or none.
+        /// Atomically registers up to 1,000 instances in one revision. The instances either share a lease or are permanent.
         ///
         /// Fails with the same reasons as Register.
         pub async fn batch_register(
@@ -2253,8 +2245,8 @@ pub mod registry_client {
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Registry", "Update"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes an instance. If the instance has its own lease, this ends as well. If there is no such instance, the call
-        /// succeeds, and the response says so.
+        /// Removes an instance, along with its dedicated lease if it has one. If the instance doesn't exist, the call succeeds
+        /// with `existed` set to false.
         ///
         /// Fails with INVALID_FIELD, FENCED or REVISION_MISMATCH.
         pub async fn deregister(
@@ -2283,8 +2275,8 @@ pub mod registry_client {
         }
         /// Returns an instance.
         ///
-        /// Fails with INSTANCE_NOT_FOUND. Like all reads, it also fails with NO_LEADER or NO_QUORUM if it is linearizable and
-        /// there is no quorum, and with TOO_STALE if it is stale and the node's state is older than `max_age`.
+        /// Fails with INSTANCE_NOT_FOUND. As with all reads, a linearizable read fails with NO_LEADER or NO_QUORUM if there is
+        /// no quorum, and a stale read fails with TOO_STALE if the node's state is older than `max_age`.
         pub async fn get(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRequest>,
@@ -2303,11 +2295,11 @@ pub mod registry_client {
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Registry", "Get"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the selected instances in the order of their keys, page by page. All pages reflect the same revision. If a
-        /// service has no instances, the list is empty.
+        /// Lists the selected instances, ordered by key. Results are paginated, and all pages reflect the same revision. A
+        /// service with no instances yields an empty list.
         ///
-        /// Fails with PAGE_EXPIRED if the revision of the pages is no longer available. In that case, start again with the
-        /// first page.
+        /// Fails with PAGE_EXPIRED if the first page's revision is no longer available. In that case, restart from the first
+        /// page.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRequest>,
@@ -2326,7 +2318,7 @@ pub mod registry_client {
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Registry", "List"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the services that have instances, with the number of their instances by status, page by page.
+        /// Lists the services that have instances, with their instance counts by status. Results are paginated.
         pub async fn list_services(
             &mut self,
             request: impl tonic::IntoRequest<super::ListServicesRequest>,
@@ -2351,7 +2343,7 @@ pub mod registry_client {
                 .insert(GrpcMethod::new("roster.v1.Registry", "ListServices"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the namespaces that have instances, page by page.
+        /// Lists the namespaces that have instances. Results are paginated.
         pub async fn list_namespaces(
             &mut self,
             request: impl tonic::IntoRequest<super::ListNamespacesRequest>,
@@ -2381,8 +2373,8 @@ pub mod registry_client {
         /// selected.
         ///
         /// Ends with NO_QUORUM if the node's state becomes older than `max_age`, with SHUTTING_DOWN if the node stops, and
-        /// with REVISION_IN_FUTURE if the cluster hasn't reached the start position. To resume, watch at any node, starting
-        /// after the last position.
+        /// with REVISION_IN_FUTURE if the cluster hasn't reached the start position. To resume, call Watch on any node with
+        /// `after` set to the last position you received.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
@@ -2443,7 +2435,7 @@ pub mod leases_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Manages leases. If an instance has its own lease, its owner only needs Renew or KeepAlive.
+    /// Manages leases. If an instance has a dedicated lease, its owner only needs Renew or KeepAlive.
     #[derive(Debug, Clone)]
     pub struct LeasesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2524,7 +2516,7 @@ pub mod leases_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Creates a lease that instances can share. For example, a host's agent grants one for all instances on the host.
+        /// Creates a lease that instances can share. For example, an agent can use one lease for all instances on its host.
         /// Granting an existing lease again, with the same id and TTL, renews it.
         ///
         /// Fails with INVALID_FIELD, LEASE_EXISTS (the id is in use with another TTL) or TOO_MANY_LEASES.
@@ -2552,8 +2544,8 @@ pub mod leases_client {
                 .insert(GrpcMethod::new("roster.v1.Leases", "GrantLease"));
             self.inner.unary(req, path, codec).await
         }
-        /// Ends a lease and removes its instances in one revision. If there is no such lease, the call succeeds, and the
-        /// response says so.
+        /// Revokes a lease and removes its instances in one revision. If the lease doesn't exist, the call succeeds with
+        /// `existed` set to false.
         pub async fn revoke_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeLeaseRequest>,
@@ -2578,7 +2570,7 @@ pub mod leases_client {
                 .insert(GrpcMethod::new("roster.v1.Leases", "RevokeLease"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns a lease and the keys of its instances, page by page.
+        /// Returns a lease and the keys of its instances. Results are paginated.
         ///
         /// Fails with LEASE_NOT_FOUND.
         pub async fn get_lease(
@@ -2604,7 +2596,7 @@ pub mod leases_client {
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Leases", "GetLease"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the leases in the order of their ids, page by page.
+        /// Lists the leases, ordered by id. Results are paginated.
         pub async fn list_leases(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLeasesRequest>,
@@ -2649,9 +2641,9 @@ pub mod leases_client {
             req.extensions_mut().insert(GrpcMethod::new("roster.v1.Leases", "Renew"));
             self.inner.unary(req, path, codec).await
         }
-        /// Renews leases like Renew, but on a stream. The client can send requests without waiting for responses, which arrive
-        /// in any order and are matched by `seq`. Read all responses: while too many are unread, the server reads no requests,
-        /// and after 5 min it closes the stream.
+        /// The streaming version of Renew. Requests can be pipelined; responses may arrive out of order and are matched by
+        /// `seq`. Clients must keep reading responses. If too many are unread, the server stops reading requests, and closes
+        /// the stream after 5 min.
         pub async fn keep_alive(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RenewRequest>,
@@ -2795,7 +2787,7 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("roster.v1.Cluster", "GetNodeStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the members of the cluster, as far as the node that receives the call knows them. Works without a quorum.
+        /// Lists the members of the cluster, as known to the node that receives the call. Works without a quorum.
         pub async fn list_members(
             &mut self,
             request: impl tonic::IntoRequest<super::ListMembersRequest>,
@@ -2847,8 +2839,7 @@ pub mod cluster_client {
         }
         /// Changes replicated settings.
         ///
-        /// Fails with INVALID_FIELD if a limit is lower than the current number of what it limits, or if `format_max` is lower
-        /// than the current format.
+        /// Fails with INVALID_FIELD if a limit is below current usage, or if `format_max` is below the current format.
         pub async fn change_settings(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeSettingsRequest>,
