@@ -26,7 +26,8 @@ pub struct LeaseClock {
 }
 
 impl LeaseClock {
-    /// The maximum advance per step, and how long the clock keeps running after the last quorum acknowledgement.
+    /// The most that one step can advance the clock. The clock also stops this long after the last quorum
+    /// acknowledgement.
     pub const MAX_STEP: Duration = Duration::from_millis(500);
     /// The interval at which the leader must call [`LeaseClock::step`].
     pub const STEP_INTERVAL: Duration = Duration::from_millis(100);

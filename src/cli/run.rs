@@ -146,7 +146,7 @@ impl Registrar<'_> {
             && ready::accepts_connections(address).await
         {
             self.session.output.note(&format!(
-                "{host}:{port} already accepts connections, so the status changes to UP before the command is ready"
+                "{host}:{port} is already in use; the instance may be marked UP before the command is ready"
             ));
         }
     }

@@ -121,7 +121,7 @@ pub struct Config {
     pub timings: Timings,
     /// The log size that triggers a snapshot, unless the last snapshot is larger.
     pub snapshot_after_bytes: u64,
-    /// The number of log entries to retain after a snapshot.
+    /// The number of entries to keep when the log is compacted, so that slow followers can catch up.
     pub log_kept_entries: u64,
 }
 

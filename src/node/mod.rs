@@ -201,7 +201,7 @@ impl Node {
         })
     }
 
-    /// Requests a read index and waits until it is applied, which lowers [`Node::age`]. Ignores failures.
+    /// Performs a ReadIndex round to refresh this node's staleness bound ([`Node::age`]). Ignores failures.
     pub async fn refresh_age(&self, deadline: Instant) {
         let _ = self.read_barrier(quorum_deadline(deadline)).await;
     }

@@ -363,7 +363,10 @@ impl Proposer {
             .unzip();
 
         self.step_clock();
-        let lead = self.lead.as_mut().expect("only a leader has a quorum");
+        let lead = self
+            .lead
+            .as_mut()
+            .expect("batches are only proposed while this node is the leader");
         let stamp = lead.clock.reading();
         lead.ticks.record_proposal(self.clock.now(), stamp);
         let proposal = Proposal::new(stamp, self.clock.wall_ms(), ids.clone(), writes);

@@ -23,8 +23,8 @@ pub enum StartError {
 /// The reason why a proposal failed, or why its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Not appended: this node isn't the leader of the requested term.
-    #[error("this node isn't the leader of the requested term")]
+    /// Not appended: this node is not the leader for the proposal's term.
+    #[error("this node is not the leader for the proposal's term")]
     NotLeader,
     /// Not appended: the leader hasn't heard from a quorum within its lease, or openraft's core can't keep up.
     #[error("no recent contact with a quorum")]

@@ -283,8 +283,8 @@ impl Raft {
         voters_with_space.is_none_or(|voters_with_space| is_quorum(membership, &voters_with_space))
     }
 
-    /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. Without leases,
-    /// returns the time at which the deduplication table expires, if it is large enough to be worth freeing.
+    /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. If there are no
+    /// leases but the deduplication table is large, returns when its entries expire, so that their memory can be freed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<LeaseTime> {
         self.shared.progress.next_deadline()

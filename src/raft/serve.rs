@@ -360,8 +360,8 @@ impl IncomingAppends {
         Ok(request)
     }
 
-    /// Stops the node if the leader runs a newer version whose entries this node can't decode. A former leader's
-    /// version doesn't matter.
+    /// Stops the node if the leader runs a newer version whose entries this node can't decode. If the sender is a
+    /// deposed leader, only returns the error.
     fn check_version(&self, vote: Option<internal::Vote>, error: CodecError) -> CodecError {
         let vote = codec::vote_from_proto(vote.as_ref()).ok();
         let is_leader =

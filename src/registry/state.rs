@@ -77,7 +77,7 @@ impl State {
         let before = self.instances.insert(instance.key().clone(), Arc::clone(instance));
         self.summaries.update(before.as_deref(), Some(instance));
         self.record_bytes += estimated_bytes(instance);
-        self.count_replaced(before.as_deref());
+        self.account_for_replaced(before.as_deref());
         before
     }
 
@@ -85,11 +85,11 @@ impl State {
     pub(super) fn remove(&mut self, key: &InstanceKey) -> Option<Arc<Instance>> {
         let before = self.instances.remove(key)?;
         self.summaries.update(Some(&before), None);
-        self.count_replaced(Some(&before));
+        self.account_for_replaced(Some(&before));
         Some(before)
     }
 
-    fn count_replaced(&mut self, record: Option<&Instance>) {
+    fn account_for_replaced(&mut self, record: Option<&Instance>) {
         let bytes = record.map_or(0, estimated_bytes);
         self.record_bytes -= bytes;
         self.replaced_bytes += bytes.max(RECORD_OVERHEAD_BYTES);

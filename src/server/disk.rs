@@ -129,7 +129,7 @@ fn log_change(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes
             let missing_bytes = needed_bytes.saturating_sub(free_bytes);
             tracing::error!(
                 missing_bytes,
-                "low disk space: delete files outside the data directory, or deregister instances"
+                "low disk space: free up space or deregister instances, but keep the data directory intact"
             );
         }
         (true, false) => tracing::info!("disk space recovered"),

@@ -26,7 +26,10 @@ pub(super) fn raise_limit() {
     if let Some(files) = getrlimit(Resource::Nofile).current
         && files < WARNING_THRESHOLD
     {
-        tracing::warn!(files, "low file descriptor limit: few clients can connect");
+        tracing::warn!(
+            files,
+            "file descriptor limit is low and will cap client connections; raise it with ulimit -n or LimitNOFILE"
+        );
     }
 }
 

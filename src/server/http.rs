@@ -72,7 +72,7 @@ pub(super) async fn update_health(node: Node, api: Api, ready_tx: watch::Sender<
                 tracing::info!("ready");
                 api.set_readiness(Readiness::Ready).await;
             } else {
-                tracing::info!("not ready: no quorum has confirmed this node's state recently");
+                tracing::info!("not ready: this node has not synced with a quorum recently");
                 api.set_readiness(Readiness::NotReady).await;
             }
             ready_tx.send_replace(is_ready);

@@ -38,7 +38,7 @@ pub(super) fn page(node: &Node, log: LogStats) -> String {
         ("lease_clock_running", "Whether the lease clock is running (1) or not (0)", status.lease_clock_running.into()),
         ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
     ], [
-        ("state_age_seconds", "Upper bound of the age of this node's state; -1 if unknown", age),
+        ("state_age_seconds", "Upper bound on how stale this node's data is; -1 if unknown", age),
         ("log_write_wait_seconds", "The age of the oldest unsynced log write", log.oldest_write_age.as_secs_f64()),
         ("uptime_seconds", "The time since this node started", status.uptime.as_secs_f64()),
     ], [

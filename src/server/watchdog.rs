@@ -73,7 +73,7 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
-    fatal.report(format!("the API's threads were stuck for {} s", EXIT_AFTER.as_secs()));
+    fatal.report(format!("API runtime was unresponsive for {} s", EXIT_AFTER.as_secs()));
     // The fatal error makes the main thread exit. Abort if that thread is stuck as well.
     tokio::time::sleep(EXIT_TIMEOUT).await;
     telemetry::flush();

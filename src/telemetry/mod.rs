@@ -84,7 +84,7 @@ pub fn abort_on_panic() {
         if backtrace.status() == BacktraceStatus::Captured {
             text.push_str(&format!("{backtrace}\n"));
         }
-        // The process must abort even if stderr isn't being read.
+        // `Stderr` is non-blocking, so a full pipe can't prevent the abort.
         let _ = Stderr.write_all(text.as_bytes());
         tracing::error!(%panic, "aborting after a panic: this is a bug");
         flush();

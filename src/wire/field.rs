@@ -147,7 +147,7 @@ impl From<FieldErrors> for ApiError {
 #[derive(Debug, Default)]
 pub struct Validator {
     errors: FieldErrors,
-    /// True if the message has already passed validation on some node; see [`Self::run_stored`].
+    /// True if the message has already passed validation on some node; see [`Self::run_without_api_limits`].
     stored: bool,
 }
 
@@ -163,7 +163,7 @@ impl Validator {
 
     /// Like [`Self::run`], but for a message from the log, a snapshot or another node. Skips the API limits, because a
     /// release with higher limits may have accepted the message.
-    pub(crate) fn run_stored<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
+    pub(crate) fn run_without_api_limits<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         Self::run(|validator| {
             validator.stored = true;
             validate(validator)
@@ -251,7 +251,7 @@ impl Validator {
 
     /// Validates free text. It must not contain control characters, but may be empty.
     pub(crate) fn text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
-        self.enforce_limit(path, || text_problem(&text, max_bytes))?;
+        self.enforce_limit(path, || text_error(&text, max_bytes))?;
         Some(text)
     }
 
@@ -271,7 +271,7 @@ impl Validator {
     }
 }
 
-pub(super) fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
+pub(super) fn text_error(text: &str, max_bytes: usize) -> Option<String> {
     if text.len() > max_bytes {
         return Some(format!("is {} bytes long; at most {max_bytes} are allowed", text.len()));
     }

@@ -7,7 +7,7 @@ use prost::{Message as _, encoding::decode_varint};
 
 use super::{
     DecodeError,
-    field::{Path, Validator, text_problem},
+    field::{Path, Validator, text_error},
     time::{duration_to_proto, timestamp_from_proto, timestamp_to_proto},
     v1,
     writer::Writer,
@@ -80,7 +80,7 @@ pub fn encoded(instance: &Instance) -> Bytes {
     let put = cached_put(instance);
     let mut rest = &put[RECORD_LENGTH_OFFSET..];
     let length = decode_varint(&mut rest).expect("the change contains the length of its record");
-    put.slice_ref(&rest[..usize::try_from(length).expect("the record is shorter than the change")])
+    put.slice_ref(&rest[..usize::try_from(length).expect("record length fits in usize")])
 }
 
 /// Encodes a record without caching the bytes. Responses to writes use this, so that a record takes no extra memory
@@ -112,7 +112,7 @@ pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
 
 /// Decodes a record from a snapshot or a peer.
 pub fn instance_from_proto(instance: v1::Instance) -> Result<Instance, DecodeError> {
-    Ok(Validator::run_stored(|validator| {
+    Ok(Validator::run_without_api_limits(|validator| {
         validator.instance(&Path::Root, instance)
     })?)
 }
@@ -183,7 +183,7 @@ impl Validator {
     ) -> Option<BTreeMap<String, String>> {
         self.max_len(path, metadata.len(), METADATA_MAX)?;
         for (key, value) in &metadata {
-            self.enforce_limit(&path.entry(key), || text_problem(value, METADATA_VALUE_MAX_BYTES));
+            self.enforce_limit(&path.entry(key), || text_error(value, METADATA_VALUE_MAX_BYTES));
             self.validate_metadata_key(path, key);
         }
         Some(metadata)

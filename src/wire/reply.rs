@@ -100,7 +100,7 @@ pub fn reply_from_proto(reply: internal::CommandReply) -> Result<(LogIndex, Comm
         Proto::Revoked(internal::Revoked { existed, removed }) => Ok(Outcome::Revoked { existed, removed }),
         Proto::Format(format) => Ok(Outcome::FormatSet { format }),
         Proto::Settings(settings) => {
-            let settings = Validator::run_stored(|validator| {
+            let settings = Validator::run_without_api_limits(|validator| {
                 Some(validator.settings_change(&Path::Root.field("settings"), settings))
             })?;
             // The reply includes every setting, so all of the defaults are overwritten.

@@ -20,7 +20,7 @@ TRANSFER_TIMEOUT_S = 6.0
 EXIT_TIMEOUT_S = 25.0
 # Long enough to keep the threads blocked for the whole check.
 BLOCK_DURATION_S = 90.0
-STUCK_MESSAGE = "the API's threads were stuck"
+STUCK_MESSAGE = "API runtime was unresponsive"
 
 
 def full_pipe() -> tuple:

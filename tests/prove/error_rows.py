@@ -439,7 +439,7 @@ def _too_many_leases(world):
     "DISK_FULL",
     outcome="not_applied",
     limit_s=90,
-    logs={"low disk space: delete files": "the check fills the disks"},
+    logs={"low disk space: free up space": "the check fills the disks"},
 )
 def _disk_full(world):
     """On nearly full disks, writes that add data are rejected but removals succeed. All writes succeed again once space

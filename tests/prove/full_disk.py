@@ -31,7 +31,7 @@ MAX_GAP_MS = 3000
 STARTUP_WAIT_MESSAGE = "disk full: waiting for space before starting"
 EXPECTED_LOGS = {
     STARTUP_WAIT_MESSAGE: "the check starts a node on a full disk",
-    "low disk space: delete files": "the check fills the disks",
+    "low disk space: free up space": "the check fills the disks",
     "disk full: log writes are paused": "the check fills a disk to the last byte",
     "no space for a snapshot": "the check fills the disks",
     "snapshot deferred: not enough disk space": "the check fills the disks",

@@ -32,13 +32,13 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const REQUEST_QUEUE_MAX: usize = 2;
 /// The maximum number of unread events. Further events are dropped, because renewals must not wait for the application.
 const EVENTS_MAX: usize = 64;
-/// The client considers a lease lost `MARGIN` plus 1 % of the TTL before it can expire. The 1 % covers clock drift, and
-/// `MARGIN` covers the delay in notifying the application.
-const MARGIN: Duration = Duration::from_millis(100);
+/// The client gives up on a lease early, by this margin plus 1 % of the TTL. The 1 % covers clock drift, and
+/// `EXPIRY_SAFETY_MARGIN` covers the delay in notifying the application.
+const EXPIRY_SAFETY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the time at which a lease is considered lost, given the send time of its last acknowledged renewal.
 pub(crate) fn held_until(sent_at: Moment, ttl: Duration) -> Moment {
-    sent_at.after(ttl.saturating_sub(ttl / 100 + MARGIN))
+    sent_at.after(ttl.saturating_sub(ttl / 100 + EXPIRY_SAFETY_MARGIN))
 }
 
 /// The reason why renewals stopped.

@@ -166,7 +166,8 @@ impl RunningWatch {
 
     /// Adds the watch id and the header to a response, and sends it.
     fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
-        // Read the age before checking for unread changes, so that a concurrent write can only overestimate the age.
+        // Read the node's staleness before checking for unread changes. If a write races with us, we overestimate
+        // staleness, which is safe.
         let (now, node_age) = (Instant::now(), self.node.age());
         if self.watch.is_up_to_date() {
             (self.synced_at, self.age_at_sync) = (now, node_age);
@@ -303,7 +304,7 @@ mod tests {
     }
 
     /// Encodes `changes` and returns the instance ids in each message.
-    fn message_ids(changes: &Changes) -> Vec<Vec<String>> {
+    fn instance_ids_per_message(changes: &Changes) -> Vec<Vec<String>> {
         let (mut messages, mut next) = (Vec::new(), 0);
         while next < changes.len() {
             let response = encode_changes(changes, &mut next, position());
@@ -321,11 +322,11 @@ mod tests {
     #[test]
     fn shared_changes_are_encoded_once() {
         let changes = removals(3);
-        assert_eq!(message_ids(&changes), [["i0", "i1", "i2"]]);
+        assert_eq!(instance_ids_per_message(&changes), [["i0", "i1", "i2"]]);
         assert!(changes.encoded().get().is_none(), "no other watcher gets these changes");
         let other_watcher = changes.clone();
-        assert_eq!(message_ids(&changes), [["i0", "i1", "i2"]]);
-        assert_eq!(message_ids(&other_watcher), [["i0", "i1", "i2"]]);
+        assert_eq!(instance_ids_per_message(&changes), [["i0", "i1", "i2"]]);
+        assert_eq!(instance_ids_per_message(&other_watcher), [["i0", "i1", "i2"]]);
         let [first, second] = [&changes, &other_watcher].map(|changes| encode_changes(changes, &mut 0, position()));
         assert_eq!(first.shared.as_ptr(), second.shared.as_ptr());
     }
@@ -334,13 +335,13 @@ mod tests {
     fn large_batch_is_split_into_messages() {
         let changes = removals(CHANGES_MAX + 1);
         let _other_watcher = changes.clone();
-        let messages = message_ids(&changes);
+        let messages = instance_ids_per_message(&changes);
         let lengths: Vec<_> = messages.iter().map(Vec::len).collect();
         assert_eq!(lengths, [CHANGES_MAX, 1]);
         assert!(changes.encoded().get().is_none());
         let ids: Vec<_> = messages.into_iter().flatten().collect();
         assert!(ids.iter().enumerate().all(|(number, id)| *id == format!("i{number}")));
-        assert_eq!(message_ids(&changes).len(), 2);
+        assert_eq!(instance_ids_per_message(&changes).len(), 2);
     }
 
     #[test]

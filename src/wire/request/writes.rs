@@ -79,7 +79,7 @@ pub(crate) fn decode_request(encoded: Bytes) -> Result<Request, DecodeError> {
         request_id,
         request_checksum: checksum,
     } = decode_known(encoded)?;
-    Ok(Validator::run_stored(|validator| {
+    Ok(Validator::run_without_api_limits(|validator| {
         let id = validator.request_id(&Path::Root.field("request_id"), &request_id)?;
         let message = validator.required(&Path::Root.field("request"), request)?;
         let command = validator.command(message)?;

@@ -34,7 +34,7 @@ pub(super) struct Order {
     pub(super) position: Vec<Option<Position>>,
     /// For each call, the length of `observations` when the call was sent.
     floor: Vec<usize>,
-    /// The observations that advanced the furthest log position seen by any client. Sorted by both time and position.
+    /// One entry for each time a client saw a new highest log position. Sorted by both time and position.
     observations: Vec<(RunNanos, Position, ObservedBy)>,
     /// For each log position, the first time a client saw the log reach or pass it.
     first_seen: Vec<RunNanos>,

@@ -316,7 +316,8 @@ fn run_for(world: &mut World, duration: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs the simulation for a while with faults. A node that had exited may restart meanwhile and restore a majority.
+/// Runs the simulation for `duration` with the current faults active, and records when a restarted node restores
+/// quorum.
 fn run_for_with_faults(world: &mut World, nemesis: &mut Nemesis, duration: Duration) -> Result<(), String> {
     let until = world.now() + duration;
     while world.now() < until {

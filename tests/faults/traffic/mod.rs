@@ -63,7 +63,8 @@ pub enum Kind {
     Agent,
     /// Reads records and updates them, with and without an expected revision.
     Editor,
-    /// Sends linearizable and stale reads to all nodes: gets, paginated lists and overviews.
+    /// Sends linearizable and stale reads to all nodes: Get, paginated List, and reads of leases, services and
+    /// namespaces.
     Reader,
     /// Runs one watch at a time and resumes it on random nodes. Some of these clients read slowly.
     Watcher,

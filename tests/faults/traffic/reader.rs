@@ -41,7 +41,7 @@ impl Freshness {
         let min_revision = match session.rng.random_range(0..20) {
             // Monotonic read: require the highest revision that this client has seen on any node.
             0..6 => session.last_revision,
-            // Require a later revision, which may or may not appear in time.
+            // Request a future revision, which the node may not reach before the deadline.
             6 => session.last_revision + session.rng.random_range(1..20),
             _ => 0,
         };

@@ -19,7 +19,7 @@ use crate::{
     recorder::Recorder,
 };
 
-/// The minimum time that the clients run before a node is killed, and again afterwards.
+/// Clients run for at least this long both before and after a node is killed.
 const RUN_MIN: Duration = Duration::from_secs(6);
 /// The timeout for all expected calls to occur. It is generous, to allow for busy machines.
 const OCCURRENCE_TIMEOUT: Duration = Duration::from_secs(150);

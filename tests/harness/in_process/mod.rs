@@ -59,8 +59,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Returns settings for snapshot tests. The threshold is high enough that the tests' normal writes don't trigger a
-    /// snapshot, but a single [`RaftNode::snapshot_entry`] does.
+    /// Returns settings for snapshot tests. `snapshot_after_bytes` is set so that normal writes don't trigger a
+    /// snapshot, but one [`RaftNode::snapshot_entry`] does.
     pub(crate) fn short_log(kept_behind_snapshot: u64) -> Self {
         Self {
             kept_behind_snapshot,

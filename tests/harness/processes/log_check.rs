@@ -11,7 +11,7 @@ const EXPECTED: [(&str, &str); 4] = [
         "rejected invalid append",
         "a test sends invalid messages in a node's name",
     ),
-    ("low file descriptor limit", "a test starts nodes with a low limit"),
+    ("file descriptor limit is low", "a test starts nodes with a low limit"),
     ("client limit reached", "a test opens too many connections"),
 ];
 

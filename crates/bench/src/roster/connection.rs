@@ -1,4 +1,4 @@
-//! The measured calls to a Roster node.
+//! Implements the benchmark's RPCs against a Roster node.
 
 use std::{ops::Range, time::Duration};
 

@@ -15,7 +15,7 @@ const SYNC_ERROR_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time allowed for a node to detect a full disk. Nodes check their free space once a second.
 const DETECTION_TIME: Duration = Duration::from_secs(2);
 /// The message a node logs when its disk fills up.
-const LOW_SPACE: &str = "low disk space: delete files";
+const LOW_SPACE: &str = "low disk space: free up space";
 /// The message a node logs when it has enough free space again.
 const SPACE_RECOVERED: &str = "disk space recovered";
 /// The error reason for registrations rejected because of a full disk.
