@@ -98,12 +98,9 @@ impl TestRun {
             majority_left: nodes.len() * 2 < self.cluster.all().len(),
             from: self.recorder.now(),
             until: None,
-            // A node without its volume exits, so it can't receive a delayed request.
-            client_impact: if kind == "wiped" {
-                ClientImpact::None
-            } else {
-                ClientImpact::Delayed
-            },
+            // Docker's port forwarding buffers requests while a container is down, and may deliver them seconds after
+            // it has restarted.
+            client_impact: ClientImpact::Delayed,
             details,
         };
         print_line(format!(
