@@ -5,11 +5,11 @@
 //! clock.
 //!
 //! Lease time never goes backwards, and never runs faster than the leader's monotonic clock. One step advances it by at
-//! most [`LeaseClock::MAX_STEP`]. Time that passes more than `MAX_STEP` after the last quorum acknowledgement doesn't
-//! count. This module never reads a clock: the caller passes `now`.
+//! most [`LeaseClock::MAX_STEP`]. The clock stops `MAX_STEP` after the last quorum acknowledgement. This module never
+//! reads a clock: the caller passes `now`.
 //!
-//! Skipped time is never added later, so leases live that much longer. Otherwise, a renewal could get its timestamp
-//! while the clock is stopped, and a later jump would expire the lease early.
+//! The clock never makes up for skipped time, so leases live that much longer. If it did, the jump would cause early
+//! expiry of any lease that was renewed while the clock was stopped.
 
 use std::time::Duration;
 

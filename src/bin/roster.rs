@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-/// The allocator. A server's threads often free memory of other threads, which is slow with the system's allocator.
+/// Replaces the system allocator, which is slow when threads free each other's allocations, as the server's often do.
 #[cfg(feature = "server")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -40,7 +40,7 @@ Examples:
 pub(super) struct DeregisterArgs {
     #[command(flatten)]
     target: TargetArgs,
-    /// Fail if the record's incarnation is greater than this; 0 = no check
+    /// Fail if the record's incarnation is greater than this; 0 disables the check
     #[arg(long, value_name = "N", default_value_t)]
     incarnation: i64,
     /// Deregister the instance only if it has this lease
@@ -99,7 +99,7 @@ pub(super) struct UpdateArgs {
     /// Metadata entry to set (KEY=VALUE) or remove (KEY-); may be repeated
     #[arg(long = "meta", value_name = "KEY=VALUE|KEY-")]
     metadata: Vec<EntryChange>,
-    /// Fail if the record's incarnation is greater than this; 0 = no check
+    /// Fail if the record's incarnation is greater than this; 0 disables the check
     #[arg(long, value_name = "N", default_value_t)]
     incarnation: i64,
     /// Fail unless the record's last change was at this revision

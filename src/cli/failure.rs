@@ -26,7 +26,7 @@ pub(super) enum Failure {
     Unavailable(String),
     #[error("{0}")]
     OutcomeUnknown(String),
-    /// A program couldn't be started. The exit code is the one that a shell would return.
+    /// A program couldn't be started. Holds the exit code that a shell would return.
     #[error("{0}")]
     CannotStart(String, u8),
     /// The output pipe is closed. The command exits silently with code 0.

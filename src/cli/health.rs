@@ -19,8 +19,8 @@ const READINESS_SERVICE: &str = "roster.v1.Registry";
 /// it doesn't respond within 2s (or --timeout).
 ///
 /// Without --ready, the node is healthy if its process and disk work, with or without a quorum. Use this for liveness
-/// probes, which restart the node. With --ready, it must also be able to serve linearizable reads. Use this for
-/// readiness probes, which direct traffic, but never to restart a node.
+/// probes, which restart the node. With --ready, it must also be able to serve linearizable reads. Use that for
+/// readiness probes, which direct traffic. Never use it to decide whether to restart a node.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:

@@ -158,7 +158,7 @@ async fn keep_alive(session: &mut Session, id: i64) -> Result<(), Failure> {
             KeepAliveEvent::Renewed { response, .. } => {
                 is_failing_over = false;
                 let instances = response.results.first().map_or(0, |result| result.instances);
-                output.response(&response, || [format!("renewed lease {id} (instances {instances})")])?;
+                output.response(&response, || [format!("renewed lease {id} (instances: {instances})")])?;
                 output.flush()?;
             }
             KeepAliveEvent::NodeFailed(error) => {

@@ -96,7 +96,7 @@ pub(super) fn exit_for_status(status: ExitStatus) -> ExitCode {
     ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX))
 }
 
-/// Returns our exit code after a signal that arrived before the child was started.
+/// Returns the exit code to use if a signal arrives before the child starts.
 pub(super) fn exit_for_signal(signal: Signal) -> ExitCode {
     ExitCode::from(u8::try_from(SIGNAL_EXIT_BASE + signal.as_raw()).unwrap_or(u8::MAX))
 }

@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn first_port_skips_udp() {
+    fn tcp_port_skips_udp_ports() {
         let mut instance = v1::Instance {
             address: "10.0.0.7".into(),
             ports: vec![port(53, "UDP", ""), port(80, "tcp", ""), port(90, "", "10.0.0.8")],

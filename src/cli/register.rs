@@ -187,7 +187,7 @@ impl RegistrationReporter {
     pub(super) fn report(&mut self, output: &mut Output, state: &RegistrationState) {
         match state {
             RegistrationState::Held { response, .. } => {
-                // If the lease was lost and quickly replaced, the intermediate states may have been skipped.
+                // If the lease was lost and quickly replaced, we may have missed the intermediate states.
                 let is_new = matches!(&self.last_response, Some(previous) if !Arc::ptr_eq(previous, response));
                 if is_new && !self.is_lost && !self.is_retrying {
                     output.note("the lease may have expired; registering again");

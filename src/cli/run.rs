@@ -88,7 +88,7 @@ impl RunArgs {
         };
         tokio::select! {
             () = registrar.deregister() => {}
-            // After another signal, exit immediately and let the lease expire.
+            // On a further signal, exit immediately and let the lease expire.
             _ = signals.next_terminating() => {}
         }
         result.map(process::exit_for_status)
@@ -125,7 +125,7 @@ impl Registrar<'_> {
         Ok(())
     }
 
-    /// Starts registering once the local address is known. DNS names may resolve only after the command has started.
+    /// Starts registering once the local address is known. DNS names might not resolve until the command has started.
     async fn register_in_background(&mut self) -> Registration {
         let mut is_first_error = true;
         loop {

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_zones_match_any_and_tags_all() {
+    fn any_zone_but_all_tags_must_match() {
         assert_eq!(
             matches(&["--zone", "a", "--zone", "b", "--tag", "x", "--tag", "y"]),
             [

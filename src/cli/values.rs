@@ -15,7 +15,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Parses a duration greater than zero, for timeouts.
 pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
-        Duration::ZERO => Err("expected more than 0s".into()),
+        Duration::ZERO => Err("must be greater than 0s".into()),
         duration => Ok(duration),
     }
 }

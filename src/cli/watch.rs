@@ -28,9 +28,8 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Watches instances and prints their changes
 ///
-/// Prints the existing instances first. `+` marks new instances, `-` removed ones and `~` changed ones. If its node
-/// fails, the watch continues at another node, without missing a change. With -o json, it prints the messages of the
-/// stream.
+/// Prints the existing instances first. `+` marks new instances, `-` removed ones and `~` changed ones. If the node
+/// fails, the watch resumes on another node without missing a change. With -o json, prints the raw watch messages.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -92,7 +91,9 @@ impl WatchArgs {
         }
         if let Some(position) = watcher.position() {
             let position = values::format_position(position);
-            session.output.note(&format!("continue with --after {position}"));
+            session
+                .output
+                .note(&format!("resume the watch with --after {position}"));
         }
         Ok(())
     }
@@ -168,7 +169,7 @@ impl StepPrinter {
             let reason = match reason {
                 v1::reset::Reason::Compacted => "the requested revision has been compacted",
                 v1::reset::Reason::Lagged => "the watch fell too far behind",
-                v1::reset::Reason::OtherCluster => "the position is from another cluster, or from before a restore",
+                v1::reset::Reason::OtherCluster => "the position is from another cluster",
                 v1::reset::Reason::Unspecified => "unknown reason",
             };
             let action = if self.has_printed {

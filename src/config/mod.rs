@@ -119,7 +119,7 @@ pub struct Config {
     pub insecure: bool,
     /// The heartbeat interval and the election timeouts.
     pub timings: Timings,
-    /// The log size that triggers a snapshot, unless the last snapshot is larger.
+    /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     pub snapshot_after_bytes: u64,
     /// The number of entries to keep when the log is compacted, so that slow followers can catch up.
     pub log_kept_entries: u64,

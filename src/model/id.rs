@@ -75,8 +75,7 @@ impl LeaseId {
     }
 }
 
-/// The id of a cluster: a random number, never 0, that is printed as 16 hex digits. It is created with the cluster and
-/// changes when a backup is restored.
+/// The id of a cluster: a random nonzero number, generated when the cluster is created and printed as 16 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(std::num::NonZeroU64);
 
@@ -107,7 +106,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Identifies a call across all of its attempts.
+/// Identifies a call and all of its retries.
 ///
 /// Holds the first 16 bytes of a hash of the client's `request_id`, so all ids have the same size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -103,7 +103,7 @@ pub struct Instance {
 }
 
 impl InstanceSpec {
-    /// Returns the size of these fields in the API's encoding. Every field has a number below 16, so its tag takes one
+    /// Returns the size of these fields in the API's encoding. All field numbers are below 16, so each tag takes one
     /// byte. Empty strings are left out, but the weight is always written.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {

@@ -2,8 +2,8 @@
 //!
 //! A read index covers only the writes that were acknowledged before the index was *requested*. A read therefore joins
 //! the next request (a *round*), never one that was sent before the read arrived. Once this node has applied the index,
-//! its local state can serve all reads of that round. The state is then up to date as of the request's send time, so
-//! stale reads measure their age from that time.
+//! its local state can serve all reads of that round. The state is then current as of the time the request was sent, so
+//! stale reads measure its age from that time.
 
 use std::{
     sync::{
@@ -39,7 +39,7 @@ const REFRESH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 struct Progress {
-    /// The request time of the latest applied read index, in nanoseconds, or 0 if there is none yet.
+    /// The time at which the latest applied read index was requested, in nanoseconds, or 0 if there is none yet.
     as_of: AtomicU64,
     /// True while this node hasn't applied the last read index that it received.
     behind: AtomicBool,
@@ -90,7 +90,7 @@ impl Node {
 pub(super) struct Barrier {
     node: Node,
     queue: Queue<WaitingRead>,
-    /// The start of the next periodic round, which runs even if no read is waiting.
+    /// The time of the next periodic round, which runs even if no read is waiting.
     refresh_at: Instant,
 }
 

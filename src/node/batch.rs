@@ -121,7 +121,7 @@ pub(super) struct Queue<C> {
     waiting: VecDeque<(Instant, C)>,
     /// The total size of `waiting`.
     size: usize,
-    /// Estimates the concurrency: the size of the last batch plus the queue size when that batch completed.
+    /// The estimated concurrency: the size of the last batch plus the queue size when that batch completed.
     expected_size: usize,
     last_completed_at: Instant,
     paused_until: Option<Instant>,
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn calls_wait_for_callers_of_last_batch() {
+    async fn batch_waits_for_previous_callers_to_return() {
         let mut queue = Harness::after_batch_of(0);
         queue.send(0..2);
         advance(Duration::from_millis(3)).await;

@@ -75,7 +75,7 @@ pub enum NodeError {
         current: Revision,
     },
     /// The state that a page token refers to is no longer pinned.
-    #[error("the page token has expired; restart the list without one")]
+    #[error("the page token has expired; list again from the first page")]
     PageExpired,
     /// The node has reached its limit of watches.
     #[error("this node has reached its limit of {limit} watches")]

@@ -182,8 +182,8 @@ impl Node {
         }
     }
 
-    /// Forwards a request that must not be proposed after a deadline. `request` receives the deadline on the leader's
-    /// clock, in nanoseconds.
+    /// Forwards a request that must not be proposed after a deadline. `request` builds it from that deadline, given in
+    /// nanoseconds on the leader's clock.
     async fn forward_with_deadline(
         &self,
         leader: NodeId,
@@ -245,7 +245,7 @@ impl Node {
         }
     }
 
-    /// Converts a failure that won't be retried to a client error.
+    /// Returns the client error for a failure that won't be retried.
     pub(super) fn to_node_error(&self, failure: Failure) -> NodeError {
         failure.into_error("writes", self.leader().map(|leader| leader.name.clone()))
     }

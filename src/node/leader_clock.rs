@@ -24,7 +24,7 @@ struct ClockSample {
 }
 
 impl LeaderClock {
-    /// Records the leader's clock from a response that has just arrived. `now` is the local time.
+    /// Records the leader's clock reading from a response that has just arrived. `now` is the local time.
     pub(super) fn observe(&self, leader: NodeId, term: Term, leader_clock: Duration, now: Duration) {
         let mut last = self.0.lock();
         if last.is_none_or(|last| last.term <= term) {

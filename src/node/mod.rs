@@ -7,8 +7,8 @@
 //! The error of a failed write tells whether the write may have taken effect. A linearizable read reflects every write
 //! that was acknowledged before it. No call waits longer than its caller's deadline.
 //!
-//! This module decodes no requests, and depends on neither gRPC nor openraft. The rules of the registry belong to the
-//! state machine.
+//! This module doesn't decode client requests, and depends on neither gRPC nor openraft. The rules of the registry
+//! belong to the state machine.
 
 mod barrier;
 mod batch;
@@ -162,7 +162,7 @@ impl Node {
                 Freshness::Stale(self.age())
             }
         };
-        // Read the state after the age, so that a concurrent apply can only cause the age to be overestimated.
+        // Read the age first and the state second, so that a concurrent apply can only make the age an overestimate.
         let state = self.state();
         Ok(Read { state, freshness })
     }

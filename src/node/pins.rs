@@ -13,9 +13,9 @@ use crate::registry::State;
 const PINS_MAX: usize = 64;
 /// The idle timeout of a pin. Reading a page restarts it.
 const PIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The limit on the estimated memory of old records that only pins keep alive.
+/// The limit on the estimated memory used by old records that are referenced only by pinned states.
 const PINNED_MAX_BYTES: u64 = 256 << 20;
-/// The memory that a pin retains per lease, because renewals replace the lease's entry in the live state.
+/// The memory charged to a pin for each lease. Once a lease is renewed, the live state no longer shares its entry.
 const LEASE_BYTES: u64 = 16;
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -65,14 +65,14 @@ impl Pins {
         self.0.lock().pins.retain(|pin| pin.id != id);
     }
 
-    /// Periodically drops the pins that have expired or keep too many old records alive. Never returns.
+    /// Periodically drops the pins that have expired or exceed the memory limit. Never returns.
     pub(super) async fn evict_periodically(&self, live_state: impl Fn() -> State) {
         loop {
             tokio::time::sleep(EVICT_INTERVAL).await;
             let live_state = live_state();
             let pins = &mut self.0.lock().pins;
             pins.retain(|pin| pin.expires_at > Instant::now());
-            // Charge each pin only for the records that the next newer state doesn't already keep alive.
+            // Charge each pin only for the records that it doesn't share with the next newer state.
             let (mut total_bytes, mut newer) = (0, &live_state);
             let within_limit = pins.iter().rev().take_while(|&pin| {
                 total_bytes += pin.state.unshared_bytes(newer) + pin.state.lease_count() as u64 * LEASE_BYTES;

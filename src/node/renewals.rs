@@ -27,7 +27,7 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 const UNKNOWN_LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_millis(TTL_MIN_MS / 4);
 /// The maximum number of waiting requests, across all clients.
 const QUEUE_CAPACITY: usize = 65_536;
-/// Up to two in-flight messages skip the batching window, because the leader batches renewals anyway.
+/// With fewer than two messages in flight, there is no batching window, because the leader batches renewals anyway.
 const THRESHOLDS: &[Threshold] = &[
     Threshold::new(0, Duration::ZERO),
     Threshold::new(0, Duration::ZERO),
@@ -60,7 +60,7 @@ pub enum Renewed {
 
 impl Node {
     /// Renews leases. Returns the revision at which they were renewed, and the results in the order of `ids`. The
-    /// results are `Unconfirmed` after a timeout of a quarter of the shortest TTL, capped at 2 s.
+    /// timeout is a quarter of the shortest TTL, at most 2 s. If it elapses, the results are `Unconfirmed`.
     pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Vec<Renewed>), NodeError> {
         let deadline = Instant::now() + self.renewal_timeout(&ids);
         let count = ids.len();
@@ -98,7 +98,7 @@ impl RenewalMerger {
         drop(batch::run(&mut Self { node, queue }, leadership, stop).await);
     }
 
-    /// Requeues the renewals, and drops the oldest unconfirmed ones beyond [`UNCONFIRMED_MAX`].
+    /// Requeues the renewals, and drops the oldest unconfirmed ones if there are more than [`UNCONFIRMED_MAX`].
     fn retry(&mut self, clients: Vec<ClientRenewals>) {
         self.queue.retry(clients);
         let unconfirmed = self.queue.calls().filter(|client| client.reply.is_closed());

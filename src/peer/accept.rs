@@ -33,7 +33,7 @@ const PEER_OPTIONS: AcceptOptions = AcceptOptions {
 };
 /// The length of the HTTP/2 preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
-/// The time that a new connection waits for an evicted connection to release its permit.
+/// The maximum time that a new connection waits for an evicted connection to release its permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The backoff after a failed accept, typically caused by running out of file descriptors or memory.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -216,7 +216,7 @@ mod tests {
         let mut extra_client = TcpStream::connect(address).await.unwrap();
         let mut bytes = [0];
         let result = tokio::select! {
-            _ = incoming.next() => panic!("the connection limit is exceeded"),
+            _ = incoming.next() => panic!("accepted a connection beyond the limit"),
             result = extra_client.read(&mut bytes) => result,
         };
         assert!(matches!(result, Ok(0) | Err(_)), "{result:?}");
@@ -258,7 +258,9 @@ mod tests {
         tokio::time::advance(PEER_OPTIONS.preface_timeout * 2).await;
         let error = slow.read(&mut bytes).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        slow.read(&mut bytes).await.expect_err("the timeout is permanent");
+        slow.read(&mut bytes)
+            .await
+            .expect_err("reads keep failing after the timeout");
     }
 
     #[tokio::test]

@@ -43,7 +43,7 @@ pub enum ConnectionClass {
     Log,
     /// Snapshots.
     Snapshot,
-    /// Writes, renewals and read indexes that are forwarded to the leader, and pages of lists.
+    /// Forwarded requests: writes, renewals, read index requests and list page requests.
     Forward,
 }
 

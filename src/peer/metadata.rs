@@ -1,5 +1,5 @@
-//! gRPC metadata that identifies a call's cluster, sender and receiver. Only `Bootstrap` calls and `Hello` identity
-//! probes omit it.
+//! gRPC metadata that identifies a call's cluster, sender and receiver. It is omitted only from `Bootstrap` calls and
+//! from `Hello` calls that ask for a node's identity.
 //!
 //! ```text
 //! roster-cluster-id   16 hex digits

@@ -1,6 +1,6 @@
 //! Communication between the nodes of a cluster: connections to other nodes, and the server on the peer port.
 //!
-//! A node keeps one connection per peer and [`ConnectionClass`], opened on first use. Metadata on every call names the
+//! A node keeps one connection per peer and [`ConnectionClass`], opened on first use. Each call carries the ids of the
 //! cluster, the sender and the receiver. A call for another cluster or node is rejected before its message is read.
 //!
 //! A forwarded request either gets a response, is definitely not sent, or is sent with an unknown outcome. This module

@@ -87,7 +87,7 @@ pub trait ForwardHandler: Send + Sync + 'static {
     /// their original order. Dropping the future discards the response, but doesn't cancel the request.
     fn forwarded(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse>;
 
-    /// Returns a page of a list whose revision this node has pinned.
+    /// Returns a page of a list from a state that this node has pinned.
     fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>>;
 }
 

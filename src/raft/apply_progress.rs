@@ -20,8 +20,8 @@ use crate::{
 
 /// The number of renewals that triggers a snapshot. Renewals are small in the log but slow to replay.
 const SNAPSHOT_AFTER_RENEWALS: u64 = 5_000_000;
-/// When disk space is low, snapshot once doing so would free this many bytes, or the last snapshot's size divided by
-/// [`RECLAIM_MIN_DIVISOR`] if that is larger.
+/// When disk space is low, a snapshot is due as soon as it would free enough space: this many bytes, or the last
+/// snapshot's size divided by [`RECLAIM_MIN_DIVISOR`], whichever is larger.
 const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
 /// The delay before retrying a snapshot that didn't fit on the disk.
@@ -47,7 +47,7 @@ struct LogGrowth {
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     threshold_bytes: u64,
     current: Counters,
-    /// The counters of the snapshot in progress, if any.
+    /// The counters at the start of the snapshot in progress, if any.
     in_progress: Option<Counters>,
     last_snapshot_bytes: u64,
     last_snapshot: Counters,
@@ -205,7 +205,7 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Handles a snapshot aborted by a full disk. Restores the log growth counters and defers the next attempt.
+    /// Records that a snapshot ran out of disk space. Restores the log growth counters and defers the next attempt.
     pub(super) fn snapshot_aborted(&self) {
         let mut growth = self.growth.lock();
         let counters = growth.in_progress.take().unwrap_or_default();

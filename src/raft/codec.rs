@@ -266,7 +266,7 @@ pub(super) fn entries_from_bytes(entries: impl IntoIterator<Item = Bytes>) -> Re
     Ok(decoded)
 }
 
-/// Returns the format of the last `SetFormat` command in `entries`.
+/// Returns the format set by the last `SetFormat` command in `entries`.
 fn last_format(entries: &[LogEntry]) -> Option<Format> {
     let requests = entries.iter().flat_map(|entry| match &entry.payload {
         EntryPayload::Normal(shared) => shared.entry().requests.as_slice(),
@@ -420,7 +420,7 @@ mod tests {
             let decoded = entry_from_bytes(bytes.clone()).unwrap();
             assert_eq!(decoded.log_id, entry.log_id);
             assert_eq!(format!("{decoded:?}"), format!("{entry:?}"));
-            assert_eq!(entry_to_bytes(&decoded), bytes, "a follower keeps the leader's bytes");
+            assert_eq!(entry_to_bytes(&decoded), bytes, "re-encoding returns the same bytes");
         }
     }
 

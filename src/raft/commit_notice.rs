@@ -1,11 +1,11 @@
 //! Delays commit notices briefly, so that they can be merged with the entries that follow them.
 //!
 //! openraft informs each follower immediately when the commit index advances. If there are no entries to send, it sends
-//! an append without entries, which is called a commit notice here. When a client writes sequentially, every other
-//! message is a notice, even though the next entries follow within a millisecond and carry the same commit index.
+//! an empty append, called a *commit notice* here. When a client writes sequentially, every other message is a notice,
+//! even though the next entries follow within a millisecond and carry the same commit index.
 //!
-//! A notice therefore waits for the next entries, but only if entries closely followed the last few notices. In a
-//! quiet cluster, notices are sent immediately, so they add no latency for a follower's watchers, or for
+//! A notice therefore waits for the next entries, but only if each of the last few notices was soon followed by
+//! entries. In a quiet cluster, notices are sent immediately, so they add no latency for a follower's watchers, or for
 //! clients that write to one node and then read from another.
 
 use std::time::Duration;
@@ -21,7 +21,7 @@ use super::types::TypeConfig;
 
 /// The maximum delay for an append that only carries the commit index. Timer granularity may add 1 ms.
 const NOTICE_DELAY_MAX: Duration = Duration::from_millis(1);
-/// Commit notices are delayed only after new entries have closely followed this many notices in a row.
+/// Notices are delayed only after this many in a row were each followed by entries within `NOTICE_DELAY_MAX`.
 const STREAK_MIN: u32 = 8;
 
 type Append = AppendEntriesRequest<TypeConfig>;

@@ -21,7 +21,7 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 const TRANSFER_DELAY: Duration = Duration::from_secs(3);
 /// The delay before the leader retries a leadership transfer.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// The transfer delay and retry interval if the leader's disk is exhausted. It is short because all writes fail until
+/// The transfer delay and retry interval if the leader can't write at all. It is short because all writes fail until
 /// another node takes over.
 const EXHAUSTED_TRANSFER_DELAY: Duration = Duration::from_secs(1);
 
@@ -160,7 +160,7 @@ pub(super) async fn handle_low_space(raft: Arc<Shared>) {
             if full_since.is_some_and(|since| since.elapsed() >= delay)
                 && last_transfer.is_none_or(|at| at.elapsed() > retry_interval)
                 && let Some(successor) = successor(&raft)
-                // A full disk is better than an exhausted one: it can still store removals and renewals.
+                // A `Full` disk is better than an `Exhausted` one: it can still store removals and renewals.
                 && disks.reported_space(successor).is_some_and(|space| space < DiskSpace::Full || exhausted)
             {
                 last_transfer = Some(Instant::now());

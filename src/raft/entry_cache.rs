@@ -50,7 +50,7 @@ impl EntryCache {
         }
     }
 
-    /// Evicts entries at least `APPLIED_ENTRIES_KEPT` behind the applied index, `index`.
+    /// Evicts applied entries except the last `APPLIED_ENTRIES_KEPT`. `index` is the applied index.
     pub(super) fn evict_applied(&mut self, index: u64) {
         self.purge_through(index.saturating_sub(APPLIED_ENTRIES_KEPT));
     }

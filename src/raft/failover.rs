@@ -4,8 +4,8 @@
 //! as the leader's lease allows one.
 //!
 //! A voter rejects all candidates until the leader's lease expires, and every append it receives extends that lease.
-//! The node therefore makes its first attempt just after the lease has expired locally, and retries because it may
-//! expire later on other voters. Voters stagger their attempts to avoid a split vote. Each attempt starts with a
+//! The node therefore makes its first attempt just after the lease has expired locally, and retries because the lease
+//! may expire later on other voters. Voters stagger their attempts to avoid a split vote. Each attempt starts with a
 //! pre-vote, so it doesn't disturb a leader that is still alive.
 //!
 //! Elections are also requested when any member, including this node, starts up while there is no leader.
@@ -83,7 +83,7 @@ impl LeaderContact {
         let _ = self.closed_connections.try_send(leader);
     }
 
-    /// Returns the leader of the latest term that has sent an append, and the time of its last append.
+    /// Returns the highest-term leader that this node has heard from, and the time of its last append.
     pub(super) fn last(&self) -> Option<(Leader, Instant)> {
         *self.last.lock()
     }

@@ -18,7 +18,7 @@ impl Fatal {
         });
     }
 
-    /// Reports `error` as fatal if a newer version wrote the data, because reading it again would always fail. Returns
+    /// Reports `error` as fatal if a newer version wrote the data, because this node can never read that data. Returns
     /// `error`.
     pub(super) fn report_if_newer_version(&self, error: CodecError) -> CodecError {
         if matches!(error, CodecError::NewerVersion(_)) {

@@ -124,7 +124,7 @@ impl Recording {
         entries
     }
 
-    /// Replays the whole log, and then replays the part after the snapshot on top of it.
+    /// Replays the whole log, then loads the snapshot and replays the entries that follow it.
     fn replay(&self) {
         let entries = codec::entries_from_bytes(self.entries()).unwrap();
         assert_eq!(replay_hashes(Registry::new(), &entries), self.hashes);

@@ -86,7 +86,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Calls `read` with openraft's current metrics. It must be quick, because it blocks the core from updating them.
+    /// Calls `read` with openraft's current metrics. `read` must be quick, because it blocks updates to them.
     pub(super) fn metrics<T>(&self, read: impl FnOnce(&Metrics) -> T) -> T {
         read(&self.core.metrics().borrow_watched())
     }
@@ -284,7 +284,7 @@ impl Raft {
     }
 
     /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. If there are no
-    /// leases but the deduplication table is large, returns when its entries expire, so that their memory can be freed.
+    /// leases but the deduplication table is large, returns its expiry time instead, so that its memory gets freed.
     #[must_use]
     pub fn next_deadline(&self) -> Option<LeaseTime> {
         self.shared.progress.next_deadline()
@@ -323,7 +323,7 @@ impl Raft {
         self.shared.progress.state_at(index, view)?.await.ok()
     }
 
-    /// Transfers leadership to the best successor, if this node is the leader and another voter responds. Returns
+    /// Transfers leadership to the best successor, if this node is the leader and another voter is reachable. Returns
     /// true if another node becomes the leader within `timeout`.
     pub async fn transfer_leadership(&self, timeout: Duration) -> bool {
         let Some(target) = leadership::successor(&self.shared) else {

@@ -1,4 +1,4 @@
-//! Tracks which node leads in which term, and publishes it to the other modules.
+//! Tracks the current term and leader, and publishes them to the other modules.
 
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ pub(super) async fn track(raft: Arc<Shared>, leadership: watch::Sender<Leadershi
                 Err(_) => break,
             },
             _ = ticks.tick() => {}
-            // Leader contact may not change the Raft metrics: after a restart, the metrics already report the
+            // Hearing from the leader doesn't always change the metrics: after a restart, they already report the
             // leader that this node last voted for.
             () = raft.leader_contact.new_contact() => {}
             Ok(()) = term_start.changed() => {}

@@ -43,7 +43,7 @@ pub(super) struct Log {
     pub(super) store: Arc<dyn LogStorage>,
     entry_cache: Arc<Mutex<EntryCache>>,
     latest_vote: Arc<Mutex<Option<Vote>>>,
-    /// Used to stop the node if a newer version wrote the log.
+    /// Stops the node if a newer version wrote the log.
     pub(super) fatal: Fatal,
 }
 
@@ -97,8 +97,8 @@ impl Log {
         }
     }
 
-    /// Starts [`Log::read`] on a blocking thread immediately. This keeps disk I/O off the async workers, along with
-    /// decoding, which costs about as much as applying.
+    /// Starts [`Log::read`] on a blocking thread immediately. This keeps both disk I/O and decoding off the async
+    /// workers. Decoding an entry costs about as much as applying it.
     fn read_in_background(&self, start: u64, end: u64) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
         let log = self.clone();
         let task = blocking::spawn(move || log.decode(start, log.store.read(start..end, READ_MAX_BYTES)?));

@@ -76,7 +76,7 @@ impl Network {
         }
     }
 
-    /// Decodes a follower's response to an append of `term`, and records its acknowledgement and disk space.
+    /// Decodes a follower's response to an append sent in `term`, and records its acknowledgement and disk space.
     fn handle_append_response(
         &self,
         from: NodeId,

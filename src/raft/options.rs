@@ -17,9 +17,9 @@ const CORE_QUEUE_MAX: u64 = 4_096;
 /// A leader without a quorum alternates between suppressing and sending heartbeats, so that its followers can elect
 /// another leader. This is the minimum duration of each phase.
 const QUORUM_PROBE_INTERVAL_MIN: Duration = Duration::from_millis(2_000);
-/// Each phase of the quorum probe also lasts at least this many maximum election timeouts, plus [`ELECTION_DURATION`].
-/// A follower that has seen a longer log than its own needs that long to become a candidate: it waits for the leader's
-/// lease, for two maximum election timeouts, and for its own election timeout.
+/// Each phase also lasts at least this many times `election_max`, plus [`ELECTION_DURATION`]. In the worst case, a
+/// follower waits that long before it campaigns: one `election_max` for the leader's lease, two more if it has seen a
+/// longer log than its own, and one for its election timeout.
 const QUORUM_PROBE_ELECTION_TIMEOUTS: u32 = 4;
 /// The time allowed for an election once it has started.
 const ELECTION_DURATION: Duration = Duration::from_millis(200);
@@ -73,8 +73,8 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         heartbeat_interval: millis(heartbeat),
         election_timeout_min: millis(election_min),
         election_timeout_max: millis(election_max),
-        // A restarted leader must not resume its term without a vote. Its log may end before entries that its followers
-        // acknowledged in that term, so acknowledged writes would be lost.
+        // A restarted leader must not resume its term without a vote. Its log may be missing entries that its followers
+        // acknowledged in that term, so acknowledged writes could be lost.
         enable_leader_restore: Some(false),
         // A node that can't win an election must not depose a working leader.
         enable_pre_vote: Some(true),

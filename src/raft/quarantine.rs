@@ -5,8 +5,8 @@
 //!
 //! * Within one term, a peer is *quarantined* if its log conflicts at or below the last index that it
 //!   acknowledged. Nothing is replicated to it until the leadership changes, so it can't be part of a quorum.
-//! * Across terms and restarts of this node, the module remembers which entries a peer acknowledged *and* were
-//!   committed. A peer that lacks one of them is quarantined, and its vote doesn't count.
+//! * Across terms and restarts of this node, the module remembers which *committed* entries each peer has
+//!   acknowledged. A peer that lacks one of them is quarantined, and its vote doesn't count.
 //!
 //! Detection is best effort. Only a current or former leader knows what other nodes acknowledged, and it persists that
 //! information periodically, not on each acknowledgement.
@@ -134,9 +134,9 @@ impl Acknowledgements {
         self.0.lock().committed_acks.get(&voter.0).copied()
     }
 
-    /// Returns false if a peer is quarantined, or if `last`, its reported last index, is below what it had acknowledged
-    /// at the latest call of `encode_if_changed`. Newer acknowledgements are ignored, because the peer may have sent
-    /// them after it reported `last`.
+    /// Returns false if a peer is quarantined, or if its reported last index (`last`) is below an index that it has
+    /// acknowledged. Ignores acknowledgements since the latest call to `encode_if_changed`, because the peer may have
+    /// sent them after it reported `last`.
     pub(super) fn is_log_intact(&self, peer: NodeId, last: LogIndex) -> bool {
         let inner = self.0.lock();
         let committed_ack = inner.previous_committed_acks.get(&peer.0);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_without_acknowledged_entries_are_rejected() {
+    fn voter_that_lost_acknowledged_entries_is_rejected() {
         let acks = Acknowledgements::default();
         acks.record_leadership(2, Some(log_id(2, 4)));
         acks.record_ack(PEER, 2, log_id(2, 6));

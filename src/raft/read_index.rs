@@ -1,9 +1,9 @@
 //! Determines read indexes. A node may serve a linearizable read once it has applied the read index.
 //!
 //! The leader's commit index is the read index once a quorum of voters has confirmed, *since the read arrived*, that
-//! they still follow this leader in this term. A leader of a later term needs the vote of one of them. So no later
-//! leader had committed anything when the read arrived, and all earlier acknowledged writes are at or below this commit
-//! index, provided that the leader has committed an entry in its current term.
+//! they still follow this leader in this term. Any later leader needs a vote from that quorum, so no later leader had
+//! committed anything when the read arrived. The commit index therefore covers all writes acknowledged before the read,
+//! provided that the leader has committed an entry in its current term.
 //!
 //! A follower that requests a read index for its own readers confirms the leader in the same message. With three
 //! voters, that completes the quorum. Otherwise, the leader asks the voters that it heard from most recently, and the
@@ -31,7 +31,7 @@ use crate::{
 /// The maximum number of queued read index requests. Nodes batch their reads, so each has only a few requests in
 /// flight.
 pub(super) const QUEUE_CAPACITY: usize = 1_024;
-/// The timeout for confirming the leader with a quorum. Callers may retry.
+/// The time allowed for a quorum to confirm the leader. Callers may retry.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before the leader hedges by asking the remaining voters to confirm its leadership.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
@@ -57,8 +57,9 @@ impl Raft {
         (is_follower && !self.shared.stopping.is_cancelled()).then(|| self.shared.log.last_index())
     }
 
-    /// Returns the read index for reads on a follower. The follower has confirmed this leader of `term` since the reads
-    /// arrived, and reported `last` as its last log index. Asks other voters only if these two nodes aren't a quorum.
+    /// Returns the read index for reads on a follower. After the reads arrived, the follower confirmed that this node
+    /// leads `term`. `last` is the follower's last log index. Asks other voters only if these two nodes aren't a
+    /// quorum.
     pub async fn read_index_for(
         &self,
         follower: NodeId,

@@ -149,7 +149,7 @@ fn disk_full() -> Status {
     Status::resource_exhausted("no space left on this node's disk")
 }
 
-/// Verifies that the sender is the node in the message's vote.
+/// Verifies that the sender is the candidate or leader named in the message's vote.
 fn check_sender(from: NodeId, vote: &Vote) -> Result<(), Status> {
     if vote.leader_id.voted_for == from.0 {
         return Ok(());
@@ -275,7 +275,7 @@ fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) ->
     Ok(Snapshot { meta, snapshot })
 }
 
-/// Stops reading requests when the response stream is dropped, by closing the in-flight semaphore.
+/// Closes the `window` semaphore when the response stream is dropped, so that no more requests are read.
 struct WindowGuard {
     window: Arc<Semaphore>,
     /// Makes shutdown wait until the last response has been sent.
@@ -295,7 +295,7 @@ struct IncomingAppends {
     requests: MessageStream<AppendRequest>,
     window: Arc<Semaphore>,
     close_status: Arc<Mutex<Option<Status>>>,
-    /// Cancelled when the disk is full, to close the response stream immediately.
+    /// A token that is cancelled when the disk is full, to close the response stream immediately.
     disk_is_full: CancellationToken,
     /// The sender of the latest append. Cleared on a clean close, so that `Drop` doesn't report a lost connection.
     leader: Option<Leader>,

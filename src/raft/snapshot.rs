@@ -99,7 +99,7 @@ fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
             builder.spawn_scoped(scope, move || decode(body, index, &sender))?;
             decoders.push_back(receiver);
         }
-        // Drain every decoder, because each verifies the checksum of what it has read only at the end.
+        // Drain every decoder, because a decoder doesn't verify the checksum until it reaches the end of the file.
         let batches = iter::from_fn(move || {
             let decoder = decoders.pop_front()?;
             let batch = decoder.recv().inspect(|_| decoders.push_back(decoder));
@@ -119,8 +119,8 @@ fn read_body(file: &SnapshotFile) -> Result<(SnapshotMeta, State), CodecError> {
     }
 }
 
-/// Decodes batch `first`, and every [`DECODERS`]th batch after it. Stops at the end of the body, after an error, or
-/// when the receiver is dropped.
+/// Decodes one batch in every [`DECODERS`], starting with batch number `first`. Stops at the end of the body, after an
+/// error, or when the receiver is dropped.
 fn decode(body: impl Read, first: usize, batches: &mpsc::SyncSender<Vec<Result<SnapshotItem, DecodeError>>>) {
     let mut items = ItemReader::new(body);
     for batches_to_skip in iter::once(first).chain(iter::repeat(DECODERS - 1)) {

@@ -31,7 +31,7 @@ use crate::{
 const BATCH_MAX_ENTRIES: usize = 64;
 /// The number of changes after which a batch is published, even if it has few entries.
 const BATCH_MAX_CHANGES: usize = 4_096;
-/// Replaces `BATCH_MAX_CHANGES` while the node is catching up and no caller waits for a response. Publishing less often
+/// Replaces `BATCH_MAX_CHANGES` while the node is catching up and no caller is waiting. Publishing less often
 /// is cheaper, because the state is copy-on-write and each publish forces new copies.
 const CATCH_UP_MAX_CHANGES: usize = 32_768;
 

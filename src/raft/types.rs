@@ -20,8 +20,8 @@ use crate::{
     wire::{internal, log::Proposal},
 };
 
-/// The type configuration for openraft. A term has at most one leader, so the term alone identifies a leadership.
-/// Applied entries return [`Applied`].
+/// The type configuration for openraft. A term has at most one leader, so the term alone identifies the leader.
+/// Applying an entry returns [`Applied`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::model::{Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Revision, Ttl};
 
-/// The maximum number of instances that lease expiry removes per log entry. An empty lease is charged as one removal.
+/// The maximum number of instances that lease expiry removes per log entry. An empty lease counts as one removal.
 /// The first overdue lease always expires, even if it exceeds the limit on its own.
 ///
 /// The remaining leases expire in later entries, so that a mass expiry doesn't stall the log. A limit of 1,000 tripled
@@ -134,7 +134,7 @@ impl Applier<'_> {
         reply
     }
 
-    /// Returns the revision that a command creates if it changes something.
+    /// Returns the revision that the current command will create if it changes the state.
     pub(super) fn next_revision(&self) -> Revision {
         self.state.revision.next()
     }

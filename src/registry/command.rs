@@ -99,7 +99,7 @@ pub struct Register {
 /// A command that registers many instances, all under the same shared lease or all permanent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BatchRegister {
-    /// The instances, whose keys must differ; at most [`BATCH_MAX`](crate::model::limits::BATCH_MAX).
+    /// The instances, with distinct keys; at most [`BATCH_MAX`](crate::model::limits::BATCH_MAX).
     pub instances: Vec<InstanceSpec>,
     /// The lease to attach the instances to, if any. [`Hold::Own`] is rejected.
     pub hold: Hold,

@@ -1,8 +1,8 @@
 //! A deadline heap for finding the next lease to expire.
 //!
-//! Every lease has an entry at its deadline or earlier. A renewal only moves the deadline later, so it doesn't touch
-//! the heap. An entry is corrected when it reaches the top: it moves to the current deadline if the lease was renewed,
-//! and is dropped if the lease no longer exists.
+//! Every lease has a heap entry whose time is at or before the lease's deadline. A renewal only extends the deadline,
+//! so it doesn't touch the heap. An entry is corrected when it reaches the top: it moves to the current deadline if the
+//! lease was renewed, and is dropped if the lease no longer exists.
 //!
 //! The next lease to expire depends only on the lease table, never on stale heap entries. The heap is therefore not
 //! part of the replicated state, and is rebuilt after a restart.

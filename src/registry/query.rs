@@ -37,7 +37,7 @@ impl State {
         Box::new(in_scope.filter(|instance| selector.selects(instance)))
     }
 
-    /// Returns the records of one namespace and scope following `after`.
+    /// Returns the records in `namespace` and `scope` whose keys are greater than `after`.
     fn in_scope<'a>(&'a self, namespace: &'a Namespace, scope: &'a Scope, after: Option<InstanceKey>) -> Instances<'a> {
         let prefix = match scope {
             Scope::Services(names) => {
@@ -52,8 +52,8 @@ impl State {
         Box::new(self.scan(namespace, prefix, after.as_ref(), has_prefix))
     }
 
-    /// Scans a namespace in key order, from `first_service` until a service is no longer `in_range`. Skips all keys up
-    /// to and including `after`.
+    /// Scans a namespace in key order, starting at `first_service`, while `in_range` returns true. Skips all keys up to
+    /// and including `after`.
     fn scan<'a, F: Fn(&ServiceName) -> bool>(
         &'a self,
         namespace: &'a Namespace,
@@ -125,7 +125,7 @@ impl State {
         }
     }
 
-    /// Returns the keys of a lease's instances following `after`, in order.
+    /// Returns the keys of a lease's instances in order, starting after the key `after`.
     #[must_use]
     pub fn lease_instances(&self, id: LeaseId, after: Option<&InstanceKey>) -> Iter<'_, &InstanceKey> {
         match self.leases.keys(id) {

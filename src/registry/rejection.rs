@@ -36,11 +36,11 @@ pub enum Rejection {
         current: Revision,
     },
     /// A later incarnation has registered the instance, or the caller's incarnation has been deregistered.
-    #[error("{key} is fenced by incarnation {current}")]
+    #[error("stale incarnation: {key} was already registered or deregistered by incarnation {current} or later")]
     Fenced {
         /// The record's key.
         key: InstanceKey,
-        /// The incarnation that fences the instance.
+        /// The record's incarnation or, if the record was removed, the highest incarnation that its fence rejects.
         current: Incarnation,
     },
     /// The cluster or the lease already has the maximum number of instances.
@@ -52,7 +52,7 @@ pub enum Rejection {
         limit: u64,
     },
     /// The cluster already has the maximum number of leases.
-    #[error("too many leases: cluster may have at most {limit}")]
+    #[error("too many leases: the cluster may have at most {limit}")]
     TooManyLeases {
         /// The maximum number of leases.
         limit: u64,
@@ -120,5 +120,5 @@ pub enum FieldProblem {
 }
 
 fn limit_scope(lease_id: Option<LeaseId>) -> String {
-    lease_id.map_or_else(|| "cluster".to_owned(), |id| format!("lease {id}"))
+    lease_id.map_or_else(|| "the cluster".to_owned(), |id| format!("lease {id}"))
 }

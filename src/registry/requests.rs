@@ -237,7 +237,7 @@ impl DedupEntry {
 }
 
 impl Applier<'_> {
-    /// Returns the reply to the first attempt of a request, or `None` if this is the first attempt.
+    /// Returns the original reply if `request` is a retry, or `None` if it is a first attempt.
     pub(super) fn reply_to_retry(&mut self, request: &Request) -> Option<CommandReply> {
         let first = self.request_index.find(&self.state.requests, request.id?)?;
         let Some(reply) = first.reply(request, self.state) else {
@@ -259,8 +259,8 @@ impl Applier<'_> {
         requests.push(DedupEntry::new(id, request.checksum, self.state.clock, reply));
     }
 
-    /// Renews the command's lease if it still exists, because the client counts the TTL from the attempt that got a
-    /// response.
+    /// Renews the command's lease if it still exists. The client measures the TTL from when it sent the retry, not the
+    /// first attempt.
     fn renew_on_retry(&mut self, command: &Command, first: &CommandReply) {
         let lease_id = match (&first.result, command) {
             (Ok(Outcome::Registered { instance, .. }), _) => instance.lease_id(),

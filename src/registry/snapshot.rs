@@ -51,7 +51,7 @@ pub enum SnapshotItem {
     State {
         /// The registry's revision.
         revision: Revision,
-        /// Lease time.
+        /// The current lease time.
         clock: LeaseTime,
         /// The next lease id to assign.
         next_lease_id: LeaseId,
@@ -289,7 +289,7 @@ impl StateBuilder {
             request.id
         );
         self.request_ids.push(u128::from_ne_bytes(request.id.0));
-        // The registry usually still has the same record, so share its allocation.
+        // The cached record usually equals the instance's current record, so share the allocation.
         if let FirstOutcome::Updated {
             instance: Some(instance),
             ..

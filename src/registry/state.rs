@@ -7,7 +7,7 @@ use imbl::OrdMap;
 use super::{Format, Settings, fences::Fences, leases::Leases, requests::Requests, summary::InstanceCounts};
 use crate::model::{Instance, InstanceKey, LeaseTime, Revision};
 
-/// The estimated memory of a record apart from its strings: structs and tree nodes. Any change replaces this much.
+/// The estimated size of a record's structs and tree nodes. Every change adds at least this much to `replaced_bytes`.
 const RECORD_OVERHEAD_BYTES: u64 = 1_024;
 
 /// The registry's state at one log index. Clones are cheap, because the immutable maps share structure.
@@ -24,7 +24,7 @@ pub struct State {
     pub(super) summaries: InstanceCounts,
     /// The estimated memory of all records.
     pub(super) record_bytes: u64,
-    /// A running total of the memory that changes have replaced. It is local to a node and not part of snapshots.
+    /// The cumulative size of all overwritten and removed records. It is local to a node and not part of snapshots.
     pub(super) replaced_bytes: u64,
 }
 
@@ -95,7 +95,8 @@ impl State {
         self.replaced_bytes += bytes.max(RECORD_OVERHEAD_BYTES);
     }
 
-    /// Marks this state, restored from a snapshot, as the successor of `previous`. The two share no memory.
+    /// Counts all records of `previous` as replaced. Call this on a state restored from a snapshot, which shares no
+    /// memory with `previous`.
     pub fn supersede(&mut self, previous: &Self) {
         self.replaced_bytes = previous.replaced_bytes + previous.record_bytes;
     }
@@ -107,7 +108,7 @@ impl State {
         replaced_bytes.min(self.record_bytes)
     }
 
-    /// Drops the fences and the deduplication table, which lists don't read.
+    /// Drops the fences and the deduplication table, which list requests don't need.
     #[must_use]
     pub fn for_listing(self) -> Self {
         Self {

@@ -64,7 +64,7 @@ impl Update {
     }
 }
 
-/// Checks the limits that request validation can't, because they depend on the existing record.
+/// Checks the limits that depend on the existing record, which request validation can't see.
 fn check_limits(spec: &InstanceSpec, command: &Update) -> Result<(), Rejection> {
     let invalid = |path: &str, problem| Err(Rejection::invalid(path, problem));
     let tags = spec.tags.len();
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn update_of_unexpected_record_is_rejected() {
+    fn update_is_rejected_if_a_precondition_fails() {
         let mut harness = harness();
         assert_eq!(
             run(&mut harness, update("api/b")),

@@ -67,7 +67,7 @@ impl Bootstrap {
         }
     }
 
-    /// Reports the cluster as running in all further responses to Hello.
+    /// Makes all further Hello responses report that the cluster is running.
     pub(super) fn mark_complete(&self) {
         self.is_complete.store(true, Ordering::SeqCst);
     }
@@ -244,8 +244,8 @@ impl BootstrapHandler for Bootstrap {
     }
 }
 
-/// Checks after a restart that the members and the nodes in `--initial-cluster` belong to this node's cluster. If they
-/// don't, this node was started with the wrong data directory.
+/// After a restart, checks that all known members and all nodes in `--initial-cluster` belong to this node's cluster.
+/// If they don't, this node was started with the wrong data directory.
 pub(super) async fn check_members(
     identity: &Identity,
     members: Vec<Member>,
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn formation_does_not_resume_with_a_reordered_list() {
+    async fn bootstrap_does_not_resume_with_reordered_nodes() {
         let (bootstrap, _directory) = empty_node("n1");
         accept(&bootstrap, vec![info(1, "n1")]).unwrap();
         let nodes = ["n2", "n1"].map(|name| (NodeName::parse(name).unwrap(), "127.0.0.1:1".to_owned()));

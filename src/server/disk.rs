@@ -16,7 +16,7 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The lower bound on the disk-full threshold, regardless of the registry's size.
+/// A disk with less free space than this is considered full, however small the registry is.
 const FULL_THRESHOLD_MIN_BYTES: u64 = 96 << 20;
 /// The free space required in addition to 1.25 times the size of the next snapshot.
 const HEADROOM_BYTES: u64 = 32 << 20;
@@ -187,7 +187,7 @@ mod tests {
         let mut pauses = PauseDetector::new(start);
         assert_eq!(pauses.running_for(at(1_000)), Duration::from_secs(1));
         assert_eq!(pauses.running_for(at(2_500)), Duration::from_millis(2_500));
-        assert_eq!(pauses.running_for(at(17_500)), Duration::ZERO, "stopped for 15 s");
+        assert_eq!(pauses.running_for(at(17_500)), Duration::ZERO, "paused for 15 s");
         assert_eq!(pauses.running_for(at(18_500)), Duration::from_secs(1));
     }
 

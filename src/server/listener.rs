@@ -30,7 +30,7 @@ const CLIENTS_MAX: usize = 20_000;
 const STREAMS_PER_CONNECTION_MAX: u32 = 1_024;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
-/// The maximum number of streams that a client has reset before the server accepted them. Limits rapid-reset attacks.
+/// Limits the streams that a client resets before they are accepted (HTTP/2 rapid reset).
 const PENDING_RESETS_MAX: usize = 20;
 /// The timeout for receiving the HTTP/2 preface or the headers of an HTTP/1 request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Binds a port. Rejects any address but loopback, unless `insecure` is set.
+    /// Binds a port. Rejects non-loopback addresses unless `insecure` is set.
     pub(super) async fn bind(config: &PortConfig, insecure: bool) -> Result<Self, ServerError> {
         let to_error = || ServerError::system(format!("could not listen on --{} {}", config.setting, config.listen));
         let mut result = Err(io::ErrorKind::AddrNotAvailable.into());
@@ -95,7 +95,7 @@ pub(super) async fn serve(listener: TcpListener, api: Api, stop: CancellationTok
             logged_at = Some(Instant::now());
             tracing::warn!(
                 connections = options.max_connections,
-                "client limit reached, new connections are closed: raise the file descriptor limit (LimitNOFILE)"
+                "client limit reached: rejecting new connections; check the file descriptor limit (LimitNOFILE)"
             );
         }
     }

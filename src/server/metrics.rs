@@ -43,7 +43,7 @@ pub(super) fn page(node: &Node, log: LogStats) -> String {
         ("uptime_seconds", "The time since this node started", status.uptime.as_secs_f64()),
     ], [
         ("watch_overflows", "Watch queue overflows caused by slow watchers", hub.overflows),
-        ("watch_resets", "Times that a watcher received a snapshot instead of changes", hub.resets),
+        ("watch_resets", "Snapshots sent to watchers in place of individual changes", hub.resets),
         ("log_lines_dropped", "Log lines that were dropped because stderr was blocked", telemetry::dropped_lines()),
         ("log_syncs", "Syncs of the Raft log", log.syncs),
     ]);

@@ -51,8 +51,8 @@ impl NodeStorage {
             LogStore::open(&data_dir, move |error| fatal.report(error.to_string()))
         };
         if let Err(OpenError::DiskFull(..)) = log {
-            // Opening the snapshot store deletes partial snapshots, which may be what filled the disk. It must come
-            // after opening the log, whose format check keeps us from modifying a newer release's data.
+            // Opening the snapshot store deletes partial snapshots, which may be what filled the disk. The log is
+            // opened first, so that its format check protects a newer release's data.
             SnapshotStore::open(&data_dir)?;
         }
         let log = log?;

@@ -148,8 +148,8 @@ impl RunningNode {
         reason.unwrap_or_else(|| "Raft stopped".to_owned())
     }
 
-    /// Closes streams and connections, stops Raft and closes the log. With `transfer_leadership`, first transfers the
-    /// leadership, which callers skip when stopping the whole cluster.
+    /// Closes streams and connections, stops Raft and closes the log. If `transfer_leadership` is set, transfers
+    /// leadership first. Callers that stop the whole cluster pass false.
     pub(super) async fn shut_down(self, transfer_leadership: bool) {
         let drain = async {
             if transfer_leadership {

@@ -18,7 +18,7 @@ const EXIT_AFTER: Duration = Duration::from_secs(10);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Measures how long a counter hasn't advanced, excluding pauses of the process.
+/// Measures the time since a counter last advanced, excluding pauses of the process.
 struct StallDetector {
     counter: u64,
     checked_at: Instant,

@@ -28,8 +28,8 @@ use crate::{
 pub(super) const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream is closed if its client reads nothing for this long, which frees the buffered messages.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The node times out 10% earlier than the caller, up to this margin. That leaves time to send an error response, so
-/// that the caller learns why the call failed.
+/// The node shortens the caller's timeout by 10%, but by no more than this. That leaves time to send an error response,
+/// so that the caller learns why the call failed.
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
@@ -92,7 +92,7 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
     message.encode_to_vec().into()
 }
 
-/// Returns the response header and a state that is as fresh as `options` require.
+/// Returns the response header and a state that meets the consistency requirements in `options`.
 pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
     let Read { state, freshness } = node.read(options, deadline).await.map_err(read_error)?;
     Ok((header(node, state.revision(), freshness), state))

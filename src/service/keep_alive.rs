@@ -146,7 +146,7 @@ async fn serve(
     Ok(())
 }
 
-/// Waits for one response, then drains the ready ones up to the batch size. Each item carries its number of lease ids.
+/// Waits for one response, then drains the ready ones up to the batch size. Each item is (lease id count, response).
 /// Returns `None` if the stream is exhausted. Cancel-safe: items are taken and returned in the same poll.
 async fn next_batch<T>(stream: &mut (impl Stream<Item = (usize, T)> + Unpin)) -> Option<Vec<(usize, T)>> {
     let (mut batch, mut ids) = (Vec::new(), 0);
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn batch_has_ready_responses_up_to_limit() {
+    async fn batch_collects_ready_responses_up_to_limit() {
         let ready = stream::iter([1, 1, RENEWAL_IDS_MAX, 1]).map(|ids| (ids, ()));
         let mut responses = ready.chain(stream::pending());
         let counts = |batch: Option<Vec<(usize, ())>>| -> Vec<usize> {

@@ -8,8 +8,8 @@
 //!
 //! - They validate all fields of a request before they act on it ([`crate::wire::request`]).
 //! - Each response has a header and stays below the message size limit.
-//! - The `status` module maps every error to a gRPC status. The error of a write says whether the write may have been
-//!   applied.
+//! - The `status` module maps every error to a gRPC status. For a failed write, the status says whether the write may
+//!   have been applied.
 //! - A stream uses a bounded amount of memory, even if its client doesn't read. It closes when the node stops.
 //!
 //! | module | contents |
@@ -21,7 +21,7 @@
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
 //! | `forwards` | requests that other nodes forward to this one |
-//! | `read_timeout` | the read timeout of requests |
+//! | `read_timeout` | the timeout for receiving a request message |
 
 mod api;
 mod call;

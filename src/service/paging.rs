@@ -108,7 +108,7 @@ pub(super) async fn serve_forwarded<
     Ok(handler(request).await?.get_ref().encode_to_vec())
 }
 
-/// A page request and the state that serves it.
+/// A page request and the state that it is served from.
 pub(super) struct Page<'a, C> {
     node: &'a Node,
     request: PageRequest<C>,

@@ -1,4 +1,4 @@
-//! The read timeout of requests.
+//! The timeout for receiving a request message.
 //!
 //! The handler of a unary call runs when the whole message has arrived. Without a timeout, a client that sends the
 //! message byte by byte could tie up a stream and its buffer indefinitely. Streaming requests have no timeout: their
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_list_matches_api() {
+    fn streaming_methods_match_the_api() {
         let pool = DescriptorPool::decode(DESCRIPTOR_SET).unwrap();
         let mut streams: Vec<String> = pool
             .services()

@@ -227,6 +227,6 @@ fn random_id() -> InstanceId {
 
 /// Returns the error for an outcome that doesn't match the command type, which indicates a bug.
 pub(super) fn unexpected_outcome() -> Status {
-    tracing::error!("outcome does not match the command");
+    tracing::error!("state machine returned the wrong result type for a command: this is a bug");
     write_error(NodeError::OutcomeUnknown)
 }

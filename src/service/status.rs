@@ -14,7 +14,7 @@ pub(super) fn read_error(error: impl Into<ApiError>) -> Status {
     error.into().into_status()
 }
 
-/// Returns the status of a failed write, which says whether the write may have been applied.
+/// Returns the status of a failed write. The status says whether the write may have been applied.
 pub(super) fn write_error(error: NodeError) -> Status {
     let outcome = match error {
         NodeError::LeaderChanged | NodeError::OutcomeUnknown | NodeError::OutcomeEvicted | NodeError::QuorumLost => {

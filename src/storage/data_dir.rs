@@ -1,6 +1,6 @@
 //! The data directory of a node: its lock, permissions, identity and reserve.
 //!
-//! The reserved space is a preallocated file. If other programs fill the disk, the node deletes the reserve file, so
+//! The *reserve* is a preallocated file. If other programs fill the disk, the node deletes this file, so
 //! that it can still write votes, renewals and removals.
 
 use std::{
@@ -35,7 +35,7 @@ const PID_MAX_BYTES: u64 = 20;
 const RESERVE_BYTES: u64 = 32 << 20;
 /// The reserve is allocated while the free space is in this range. Below it, the reserve itself could fill the disk.
 /// Above it, ordinary writes can't fill the disk between two checks. ADR 13 lists the exceptions.
-const RESERVE_FREE_RANGE: Range<u64> = (160 << 20)..(8 << 30);
+const FREE_SPACE_RANGE_FOR_RESERVE: Range<u64> = (160 << 20)..(8 << 30);
 
 /// A locked data directory. The lock is held until this value, its clones and all stores opened in it are dropped.
 #[derive(Clone, Debug)]
@@ -140,7 +140,7 @@ impl DataDir {
     /// # Errors
     /// The allocation failed, or the file system doesn't support `fallocate`.
     pub fn allocate_reserve(&self) -> io::Result<()> {
-        if self.reserve_bytes() >= RESERVE_BYTES || !RESERVE_FREE_RANGE.contains(&self.free_bytes()?) {
+        if self.reserve_bytes() >= RESERVE_BYTES || !FREE_SPACE_RANGE_FOR_RESERVE.contains(&self.free_bytes()?) {
             return Ok(());
         }
         let path = self.path().join(RESERVE);

@@ -54,8 +54,8 @@ fn database_options(write_buffer_bytes: usize) -> Options {
     let mut options = Options::default();
     options.create_missing_column_families(true);
 
-    // The default mode, point-in-time, mistakes a flipped bit in the middle for the end of the log, and silently drops
-    // everything after it. This mode reports it, and still accepts a torn tail.
+    // The default recovery mode treats any corrupt record as the end of the log, and silently drops everything after
+    // it. This mode reports the corruption, but still accepts a torn tail.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     // Detects closed write-ahead logs that are missing or were truncated.
     options.set_track_and_verify_wals_in_manifest(true);
@@ -88,7 +88,7 @@ fn column_family(name: &str, write_buffer_bytes: usize) -> ColumnFamilyDescripto
     options.set_compression_type(DBCompressionType::Lz4);
     options.set_write_buffer_size(write_buffer_bytes);
     options.set_max_write_buffer_number(3);
-    // A flush creates one table file, so that a purge can delete it as a whole.
+    // Make each flush produce one table file, which a purge can later delete whole.
     options.set_target_file_size_base(write_buffer_bytes as u64);
     ColumnFamilyDescriptor::new(name, options)
 }
@@ -256,7 +256,7 @@ impl EntryReader<'_> {
         let index = self.next_index;
         match encoding::log_index(key) {
             Some(found) if found == index => {}
-            Some(found) => return Err(self.corrupt(&format!("entry is missing, the next one is {found}"))),
+            Some(found) => return Err(self.corrupt(&format!("entry is missing; the next one is {found}"))),
             None => return Err(self.corrupt("found a key that isn't a log index")),
         }
         let bytes = Bytes::copy_from_slice(encoding::decode(key, value).map_err(|problem| self.corrupt(problem))?);

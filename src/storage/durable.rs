@@ -56,7 +56,7 @@ pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>, OpenError> {
     }
 }
 
-/// Verifies the checksum of a file's text, and that its first line is `title` followed by the `supported` format.
+/// Verifies a file's checksum, and checks that its first line is `title` followed by the format number `supported`.
 /// Returns the remaining lines.
 pub(super) fn parse<'a>(path: &Path, text: &'a str, title: &str, supported: u32) -> Result<Lines<'a>, OpenError> {
     let body = without_checksum(text).ok_or_else(|| OpenError::corrupt(path.display(), "checksum mismatch"))?;

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The checksum is CRC-32C over format, key and bytes, so it also detects a value under the wrong key. RocksDB has its
-//! own checksums for blocks. This checksum also detects corruption before the data reaches a block.
+//! own checksums for blocks. This one also detects corruption that occurs before a block is written.
 
 use bytes::Bytes;
 

@@ -62,8 +62,8 @@ impl LogState {
         self.start..self.next
     }
 
-    /// Returns true if entries before the start were purged. A purged log can't restart at an arbitrary index, even
-    /// when empty.
+    /// Returns true if entries before the start were purged. If so, the next append must be contiguous with them, even
+    /// if the log is empty.
     pub(super) fn is_purged(&self) -> bool {
         self.is_purged
     }
@@ -108,7 +108,7 @@ impl LogState {
         self.evict();
     }
 
-    /// Removes all entries from `from` on, and returns their indexes.
+    /// Removes all entries at or after index `from`, and returns their indexes.
     pub(super) fn truncate_from(&mut self, from: u64) -> Range<u64> {
         let removed_range = from.clamp(self.start, self.next)..self.next;
         while let Some(item) = self.tail.pop_back_if(|item| item.entry.index >= from) {
@@ -119,7 +119,7 @@ impl LogState {
         removed_range
     }
 
-    /// Removes all entries through `through`, which may be beyond the last one. Returns the removed indexes.
+    /// Removes all entries at or before index `through`, which may be past the end. Returns the removed indexes.
     pub(super) fn purge_through(&mut self, through: u64) -> Range<u64> {
         let removed_range = self.start..(through + 1).max(self.start);
         while let Some(item) = self.tail.pop_front_if(|item| item.entry.index <= through) {

@@ -191,7 +191,7 @@ impl State {
         self.queue.push_back(write);
     }
 
-    /// Returns when the oldest write in the queue that needs a sync was submitted.
+    /// Returns the submission time of the oldest queued write that needs a sync.
     fn sync_requested_at(&self) -> Option<Instant> {
         Some(self.queue.iter().find(|write| write.needs_sync())?.queued_at)
     }

@@ -22,7 +22,7 @@ use bytes::Buf as _;
 
 use super::error::Corruption;
 
-/// The size of length, checksum, format and magic.
+/// The size of the footer: length, checksum, format and magic.
 pub(super) const FOOTER_BYTES: usize = 24;
 const MAGIC: [u8; 8] = *b"RosterSn";
 const FORMAT: u32 = 1;
@@ -52,7 +52,7 @@ impl Footer {
         bytes
     }
 
-    /// Parses the footer of a file with `file_bytes` bytes.
+    /// Parses a footer and checks it against the file's size, `file_bytes`.
     pub(super) fn from_bytes(bytes: &[u8; FOOTER_BYTES], file_bytes: u64) -> Result<Self, String> {
         let mut rest = &bytes[..];
         let footer = Self {
@@ -68,7 +68,7 @@ impl Footer {
         }
         if footer.body_bytes.checked_add(FOOTER_BYTES as u64) != Some(file_bytes) {
             return Err(format!(
-                "wrong size: the footer expects {} bytes before it, but the file has {file_bytes} in total",
+                "wrong size: expected {} bytes plus a {FOOTER_BYTES}-byte footer, but the file has {file_bytes} bytes",
                 footer.body_bytes
             ));
         }
@@ -95,8 +95,8 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Returns a blocking reader for the body. It verifies the checksum before it returns the last bytes, so after an
-    /// error, the caller must discard everything that it has read.
+    /// Returns a blocking reader for the body. The checksum is verified only at the end, so after an error, the caller
+    /// must discard everything that it has read.
     #[must_use]
     pub fn read(&self) -> impl Read + Send + use<> {
         let reader = BodyReader {

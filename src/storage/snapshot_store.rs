@@ -58,8 +58,8 @@ impl SnapshotStore {
     /// valid footer, older snapshots.
     ///
     /// # Errors
-    /// [`OpenError::Corrupt`] if the latest snapshot has no footer that matches its length. The checksum is
-    /// verified when the snapshot is read.
+    /// [`OpenError::Corrupt`] if the latest snapshot's footer is missing or doesn't match the file size. The checksum
+    /// is verified when the snapshot is read.
     pub fn open(data_dir: &DataDir) -> Result<Self, OpenError> {
         let directory = data_dir.path().join(data_dir::SNAPSHOTS);
         data_dir::create_directory(&directory)?;

@@ -1,8 +1,8 @@
 //! Checks RocksDB's write-ahead logs before RocksDB replays them.
 //!
-//! RocksDB rejects most damage itself, but doesn't report its location. Within the last 32 KiB of a file, it also
-//! mistakes two kinds of damage for the end of the file, and silently drops everything after them: a length that points
-//! beyond the end, and zeros where a record should start.
+//! RocksDB rejects most damage itself, but doesn't report its location. In the last 32 KiB of a file, it also misses
+//! two kinds of damage: a record length that points beyond the end, and zeros where a record should start. It treats
+//! both as the end of the file, and silently drops everything after them.
 //!
 //! So this module reads the files first. An incomplete record at the end was never acknowledged, and RocksDB drops it.
 //! A damaged record followed by a valid one is an error that names the file and the offset.

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn added_and_removed_instance_is_left_out() {
+    fn add_then_remove_coalesces_to_nothing() {
         let selector = all();
         let changes = [
             put(1, "web", "a", "z"),
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn removed_and_added_instance_is_a_put() {
+    fn remove_then_add_coalesces_to_put() {
         let selector = all();
         let changes = [
             removed(1, "web", "a", "z", RemoveReason::Expired),

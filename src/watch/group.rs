@@ -70,7 +70,7 @@ pub(super) struct ChangeRef {
     /// The encoded size of the change in a watch response.
     bytes: u32,
     key_hash: u64,
-    /// The previous state, if the change is part of the diff to an installed snapshot.
+    /// If the change was caused by installing a snapshot, the state before the installation.
     pub(super) diff_base: Option<Arc<View>>,
 }
 
@@ -104,7 +104,7 @@ pub(super) struct Step {
     /// True if the watcher has caught up with its group after this step.
     pub(super) is_last: bool,
     last_offset: Offset,
-    /// Keeps the old view alive until the hub's lock is released, because dropping a view can take seconds.
+    /// Keeps the old state alive until the hub's lock is released, because dropping a state can take seconds.
     _diff_base: Option<Arc<View>>,
 }
 
@@ -221,7 +221,7 @@ impl WatcherGroup {
         })
     }
 
-    /// Adds a watcher. `backlog` lists all matching changes from its start to the end of the history.
+    /// Adds a watcher. `backlog` lists all matching changes between the watcher's start and the end of the history.
     pub(super) fn join(&mut self, backlog: Vec<ChangeRef>, history: &mut History) -> WatcherId {
         let offset = backlog.first().map_or(history.end, |first| first.offset);
         for change in backlog.into_iter().rev() {
@@ -301,7 +301,7 @@ mod tests {
     use crate::watch::sample::{all, put};
 
     #[test]
-    fn idle_group_releases_memory_of_burst() {
+    fn idle_group_releases_memory_after_burst() {
         let (mut group, mut history) = (WatcherGroup::new(all().into()), History::default());
         let id = group.join(Vec::new(), &mut history);
         let change = put(7, "web", "a", "z");

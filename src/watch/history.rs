@@ -63,7 +63,7 @@ pub(super) struct History {
     segments: VecDeque<Segment>,
     /// The offset of the first entry in `segments`.
     base: Offset,
-    /// The pinned entries of the segments that have been freed.
+    /// Entries that were still pinned when their segment was freed.
     retained: BTreeMap<Offset, Entry>,
     /// The offset of the next change to be appended.
     pub(super) end: Offset,

@@ -1,4 +1,4 @@
-//! The hub, which publishes states and their changes, and the watches that read from it.
+//! The hub and its watches. The hub publishes each new state with its changes, and watches read those changes.
 
 use std::{
     fmt,
@@ -174,7 +174,7 @@ impl Hub {
     /// Opens a watch.
     ///
     /// # Errors
-    /// The node has reached its limit of watches, or hasn't reached the start revision.
+    /// Fails if the node has reached its limit of watches, or hasn't reached the start revision.
     pub fn watch(self: &Arc<Self>, selector: Selector, start: Start) -> Result<Watch, WatchError> {
         let inner = self.lock_for_new_watch()?;
         let current = self.revision();
@@ -308,7 +308,7 @@ impl Hub {
 }
 
 impl Inner {
-    /// Indexes each change at or after `start` in the groups that it affects. Returns the notifiers of those groups.
+    /// Adds each change at or after `start` to the groups that it affects. Returns the notifiers of those groups.
     fn index_changes(&mut self, start: Offset, diff_base: Option<&Arc<View>>, limits: &HubLimits) -> Vec<Arc<Notify>> {
         let mut to_wake = Vec::new();
         if self.groups.is_empty() {
@@ -455,7 +455,7 @@ impl Watch {
         self.position >= current || self.position() >= current
     }
 
-    /// Returns true if the last delivery left no unread changes. Always false after a snapshot or a catch-up.
+    /// Returns true if no unread changes remained after the last delivery. Always false after a snapshot or a catch-up.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.is_drained
@@ -481,7 +481,7 @@ impl Drop for Watch {
         }
         self.hub.watch_count.fetch_sub(1, Ordering::Relaxed);
         drop(inner);
-        // The resume point may own a replaced state, which is too slow to free under the lock.
+        // The resume point may hold the last reference to an old state, and freeing it under the lock is too slow.
         drop(point);
     }
 }

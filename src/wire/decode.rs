@@ -13,7 +13,7 @@ pub enum DecodeError {
     #[error("not a protobuf message: {0}")]
     Protobuf(#[from] prost::DecodeError),
     /// The message contains fields that this release doesn't know.
-    #[error("written by a newer version than {}", env!("CARGO_PKG_VERSION"))]
+    #[error("written by a Roster version newer than {}", env!("CARGO_PKG_VERSION"))]
     NewerVersion,
     /// The message has invalid fields.
     #[error("invalid message: {0}")]
@@ -47,7 +47,7 @@ pub fn decode_known<M: Message + Default>(bytes: impl Buf) -> Result<M, DecodeEr
     }
 }
 
-/// Returns the error for a `oneof` or a message that is missing.
+/// Returns the error for an unset `oneof` or message field.
 pub(super) fn missing_field(field: &str) -> DecodeError {
     invalid_field(field, "is missing, or has a type that this version does not know")
 }

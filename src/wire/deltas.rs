@@ -1,5 +1,5 @@
 //! Delta encoding of lease ids: the first id, then the differences. The ids that a node renews are close together, so
-//! most of them take one or two bytes.
+//! most differences take one or two bytes.
 
 use super::{DecodeError, decode::invalid_field};
 use crate::model::LeaseId;

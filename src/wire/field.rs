@@ -62,7 +62,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// Returns text from a request in quotes, escaped and truncated.
+/// Quotes, escapes and truncates client-supplied text for an error message.
 pub(crate) fn quote(text: &str) -> String {
     let mut truncated: String = text.chars().take(QUOTE_MAX_CHARS).collect();
     if truncated.len() < text.len() {
@@ -175,7 +175,7 @@ impl Validator {
         !self.stored
     }
 
-    /// Calls `problem` and records the violation that it returns, but only if the API limits apply.
+    /// If the API limits apply, calls `problem` and records any violation that it returns.
     pub(crate) fn enforce_limit<P: fmt::Display>(
         &mut self,
         path: &Path<'_>,

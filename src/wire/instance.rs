@@ -21,7 +21,7 @@ use crate::model::{
     },
 };
 
-/// An upper bound on the size of an encoded change beyond its `InstanceSpec`: lease, revisions and timestamps.
+/// The maximum number of bytes that an encoded change adds to its `InstanceSpec`: lease, revisions and timestamps.
 const OVERHEAD_MAX_BYTES: usize = 96;
 /// The offset of the record's length in an encoded change. The change's kind and the record's tag precede it.
 const RECORD_LENGTH_OFFSET: usize = 3;

@@ -21,7 +21,7 @@ const TOKEN_MAX_BYTES: usize = 2 * (3 * 254 + 64);
 pub struct PageToken<C> {
     /// The cluster that created the token. Other clusters reject it.
     pub cluster_id: ClusterId,
-    /// The node that pins the state being listed.
+    /// The node that has pinned the state being listed.
     pub node_id: NodeId,
     /// The id of the pinned state on that node.
     pub pin_id: u64,
@@ -89,8 +89,8 @@ impl Cursor for InstanceKey {
 #[error("is invalid; use the next_page_token from the previous response")]
 pub struct PageTokenError;
 
-/// Returns a hash that identifies a list request, so that its page tokens aren't used with another one. `encoded` may
-/// be any canonical encoding of the request.
+/// Returns a hash that identifies a list request, so that its page tokens can't be used with another request.
+/// `encoded` may be any canonical encoding of the request.
 #[must_use]
 pub fn request_hash(kind: &str, encoded: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(kind.as_bytes()), encoded)

@@ -31,7 +31,7 @@ use crate::{
     registry::{Settings, SnapshotItem, State},
 };
 
-/// The maximum length of an item. It is several times the size of the largest record, so that limits can increase.
+/// The maximum length of an item. It leaves headroom for later releases to raise the record size limit.
 pub const ITEM_MAX_BYTES: usize = 1 << 20;
 
 const ITEM_INSTANCE_TAG: u32 = 3;

@@ -76,11 +76,11 @@ async fn all_attempts_carry_one_request_id() {
     assert!(with_timeout("an update", client.update(update("1"))).await.is_ok());
     let (first, second) = (first.request_ids(), second.request_ids());
     assert_eq!(first[0], second[0]);
-    assert_ne!(second[0], second[1], "another call has another id");
+    assert_ne!(second[0], second[1], "each call has its own id");
     assert!(second[0].len() >= 32);
 }
 
-/// Listens on a port that accepts one request and then closes the connection.
+/// Starts a server that accepts one request and then closes the connection.
 fn closing_server() -> (String, std::thread::JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("the listener is bound").to_string();
@@ -147,7 +147,7 @@ async fn write_skips_unreachable_node() {
 }
 
 #[tokio::test]
-async fn unreachable_nodes_fail_write_as_not_applied() {
+async fn write_reports_not_applied_if_no_node_is_reachable() {
     let registry = Registry::new();
     let [mut first, mut second] = nodes(&registry);
     first.stop();
@@ -208,7 +208,7 @@ async fn read_switches_from_unresponsive_node() {
 }
 
 #[tokio::test]
-async fn deadline_is_sent_and_kept() {
+async fn deadline_is_sent_and_enforced() {
     let registry = Registry::new();
     let [first] = nodes(&registry);
     registry.put("web", "1");

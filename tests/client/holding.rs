@@ -124,7 +124,7 @@ async fn loss_is_reported_before_lease_can_expire() {
     let stopped_at = Instant::now();
     loop {
         if matches!(
-            with_timeout("the state Lost", registration.changed()).await,
+            with_timeout("the Lost state", registration.changed()).await,
             RegistrationState::Lost
         ) {
             break;
@@ -171,7 +171,7 @@ async fn update_keeps_lease_and_incarnation() {
         instance.incarnation = 0;
     });
     let draining = v1::instance::Status::Draining;
-    wait_until("the status DRAINING", || {
+    wait_until("the DRAINING status", || {
         registry
             .instance("web", "1")
             .is_some_and(|record| record.status() == draining)
@@ -204,7 +204,7 @@ async fn registration_succeeds_once_cluster_is_available() {
 }
 
 #[tokio::test]
-async fn registration_repeats_call_of_unknown_outcome_first() {
+async fn ambiguous_registration_is_retried_before_update() {
     let registry = Registry::new();
     let [node] = nodes(&registry);
     node.set_mode(Mode::UnknownOutcome);
@@ -215,7 +215,7 @@ async fn registration_repeats_call_of_unknown_outcome_first() {
     ) {}
     registration.update(|instance| instance.weight = Some(7));
     node.set_mode(Mode::Serving);
-    wait_until("the registration of the change", || {
+    wait_until("the updated registration", || {
         let record = registry.instance("web", "1");
         record.is_some_and(|record| record.weight == Some(7)) && registration.is_held()
     })
@@ -245,12 +245,12 @@ async fn repeated_registration_is_held_only_if_its_lease_exists() {
     ) {}
     assert!(
         registry.instance("web", "1").is_some(),
-        "the registration is held without an instance"
+        "the state is Held, but the instance isn't registered"
     );
 }
 
 #[tokio::test]
-async fn unregistered_instance_closes_quickly() {
+async fn pending_registration_closes_quickly() {
     let registry = Registry::new();
     let [mut node] = nodes(&registry);
     node.stop();
@@ -295,7 +295,7 @@ async fn keep_alive_reports_revoked_lease() {
     assert!(matches!(event, Some(KeepAliveEvent::Renewed { .. })), "{event:?}");
     first.set_mode(Mode::Unconfirmed);
     let error = loop {
-        match with_timeout("a change of nodes", keep_alive.next()).await {
+        match with_timeout("a switch to another node", keep_alive.next()).await {
             Some(KeepAliveEvent::NodeFailed(error)) => break error,
             Some(KeepAliveEvent::Renewed { .. }) => {}
             other => panic!("{other:?}"),

@@ -176,7 +176,7 @@ impl Node {
         self.service.page_size.store(size, Ordering::SeqCst);
     }
 
-    /// Fails the next `count` requests that carry a page token with PAGE_EXPIRED.
+    /// Returns PAGE_EXPIRED for the next `count` requests that carry a page token.
     pub(crate) fn expire_pages(&self, count: usize) {
         self.service.expire_pages.store(count, Ordering::SeqCst);
     }

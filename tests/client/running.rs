@@ -41,7 +41,7 @@ fn instance_is_starting_until_port_accepts_connections() {
     block_until("the registration", || status(&registry).is_some());
     assert_eq!(status(&registry), Some(Status::Starting));
     let listener = TcpListener::bind(address).expect("the port is free");
-    block_until("the status UP", || status(&registry) == Some(Status::Up));
+    block_until("the UP status", || status(&registry) == Some(Status::Up));
     drop(listener);
     child.send(Signal::TERM);
     let output = child.wait();
@@ -101,7 +101,7 @@ fn command_starts_without_cluster_and_registers_later() {
 }
 
 #[test]
-fn require_prevents_start_without_cluster() {
+fn require_flag_prevents_start_without_cluster() {
     let (_registry, mut node, endpoint) = one_node();
     node.stop();
     let output = start(&endpoint, &script(&["--require"], "echo started")).wait();

@@ -175,7 +175,7 @@ pub(crate) fn run_with_closed_pipe(endpoints: &str, args: &[&str], after_close: 
             Some(status) => break status,
             None if started_at.elapsed() > TIMEOUT => {
                 child.kill().expect("the process is running");
-                panic!("the command continues although the pipe is closed");
+                panic!("the command kept running after the pipe was closed");
             }
             None => std::thread::sleep(Duration::from_millis(5)),
         }

@@ -165,7 +165,7 @@ fn format_max(format: u32) -> Proposal {
 }
 
 #[tokio::test]
-async fn format_rises_once_all_nodes_support_it() {
+async fn format_is_upgraded_once_all_nodes_support_it() {
     let mut cluster = newer_cluster().await;
     let follower = cluster.follower().await;
     cluster.kill(follower);

@@ -41,7 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const TERM: Term = Term(3);
 
 /// A fake leader that echoes each request's term (or lease id, for renewals) once a permit is available. Records the
-/// request order and the senders of greetings.
+/// request order and the senders of greetings (the messages that nodes send to their peers on startup).
 #[derive(Clone)]
 struct Leader {
     permits: Arc<Semaphore>,
@@ -243,7 +243,7 @@ async fn requests_arrive_in_call_order() {
 }
 
 #[tokio::test]
-async fn broken_connection_makes_request_unknown() {
+async fn broken_connection_makes_outcome_unknown() {
     let leader = Leader::new(0);
     let port = Port::open("127.0.0.1:0", &leader, true);
     let address = port.address.clone();
@@ -283,7 +283,7 @@ async fn request_without_connection_is_not_sent() {
 }
 
 #[tokio::test]
-async fn request_that_times_out_is_unknown() {
+async fn timed_out_request_has_unknown_outcome() {
     let leader = Leader::new(0);
     let port = Port::open("127.0.0.1:0", &leader, true);
     let peers = peers(&port.address, cluster());

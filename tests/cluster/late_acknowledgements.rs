@@ -31,7 +31,7 @@ use crate::{
 
 /// The log index of the first write, which follows the configuration and the leader's blank entry.
 const WRITE_INDEX: u64 = 2;
-/// Gives the leader time to process the read and each acknowledgement. A slower leader can't cause a false failure.
+/// Gives the leader time to process the read and each acknowledgement. If it needs longer, the test still passes.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(60);
 
 #[tokio::test(flavor = "multi_thread")]

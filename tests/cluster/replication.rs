@@ -65,7 +65,7 @@ async fn restarted_follower_catches_up_from_log() {
 /// openraft backs off between request retries. A stream that connected eagerly, without waiting for a request, would
 /// bypass the backoff and reconnect in a busy loop.
 #[tokio::test]
-async fn unreachable_node_is_retried_with_pauses() {
+async fn unreachable_node_is_retried_with_backoff() {
     let mut cluster = Cluster::with_size(3).await;
     cluster.register(0..10).await;
     let follower = cluster.follower().await;
@@ -214,7 +214,7 @@ async fn killed_leader_is_replaced_quickly() {
     let killed = Instant::now();
     let (_, next) = cluster.leader().await;
     let duration = killed.elapsed();
-    println!("a new leader after {duration:?}");
+    println!("elected a new leader after {duration:?}");
     assert!(next > term);
     // Failover takes about half a second on an idle machine.
     assert!(duration < Duration::from_secs(5), "{duration:?}");
@@ -325,7 +325,7 @@ async fn leader_without_quorum_rejects_proposals_and_reads() {
 #[tokio::test]
 async fn confirming_follower_completes_the_read_quorum() {
     let mut cluster = Cluster::with_size(3).await;
-    // Write two rounds, so that the leader has recorded that the followers store the first round's entries.
+    // Write two rounds, so that the leader has seen every follower acknowledge the first.
     for numbers in [0..10, 10..20] {
         let last = cluster.register(numbers).await;
         cluster.assert_equal_states_at(last).await;
@@ -341,7 +341,7 @@ async fn confirming_follower_completes_the_read_quorum() {
     assert_eq!(
         other.confirm_leader(term, other_id),
         None,
-        "it voted for another leader"
+        "the follower voted for another leader"
     );
     assert_eq!(other.confirm_leader(Term(term.0 - 1), id), None);
     assert_eq!(other.confirm_leader(Term(term.0 + 1), id), None);
@@ -363,7 +363,7 @@ async fn confirming_follower_completes_the_read_quorum() {
             "{term} by {voter}: {rejected:?}"
         );
     }
-    // A follower whose log ends before an entry it acknowledged has lost data, so its confirmation is ignored.
+    // If a follower's log lacks an entry that it acknowledged, it has lost data, so its confirmation is ignored.
     eventually("an incomplete log is rejected", async || {
         raft.read_index_for(other_id, term, LogIndex(1)).await.err()
     })
@@ -521,7 +521,7 @@ async fn leader_knows_which_voters_have_space() {
 }
 
 #[tokio::test]
-async fn exhausted_node_counts_towards_no_quorum() {
+async fn exhausted_node_does_not_count_towards_quorum() {
     let mut cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
@@ -565,7 +565,7 @@ async fn leader_purges_its_log_while_follower_is_exhausted() {
 }
 
 #[tokio::test]
-async fn exhausted_leader_transfers_its_leadership_to_full_voter() {
+async fn exhausted_leader_hands_over_to_voter_with_full_disk() {
     let cluster = Cluster::with_size(3).await;
     let last = cluster.register(0..10).await;
     cluster.assert_equal_states_at(last).await;
@@ -641,7 +641,7 @@ async fn follower_with_lost_records_is_quarantined() {
 }
 
 #[tokio::test]
-async fn member_that_missed_the_formation_votes_once_reachable() {
+async fn member_that_missed_bootstrap_votes_once_reachable() {
     let mut cluster = Cluster::stopped(3);
     for at in 0..2 {
         cluster.start(at).await;

@@ -24,7 +24,7 @@ const PIECE_PAUSE: Duration = Duration::from_millis(2);
 
 /// The delivery mode of a link, ordered from least to most disruptive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Pass {
+pub(crate) enum Mode {
     /// Bytes are delivered.
     #[default]
     Open,
@@ -41,14 +41,14 @@ pub(crate) enum Pass {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Flow {
     /// The delivery mode.
-    pub(crate) pass: Pass,
+    pub(crate) mode: Mode,
     /// The delay of each chunk.
     pub(crate) delay: Duration,
     /// The maximum random delay added to `delay`.
     pub(crate) jitter: Duration,
     /// The bandwidth limit, if any.
     pub(crate) bytes_per_s: Option<u64>,
-    /// True if `pass` keeps toggling. A flapping link is treated as connected, because some bytes may get through.
+    /// True if `mode` keeps toggling. A flapping link is treated as connected, because some bytes may get through.
     pub(crate) flaps: bool,
     /// True if held bytes are released chunk by chunk, as they were sent. If released all at once, a cancelled request
     /// would arrive together with its cancellation and never take effect.
@@ -61,7 +61,7 @@ impl Flow {
     /// Returns a flow that holds all data and later releases it in pieces.
     pub(crate) fn held_in_pieces() -> Self {
         Self {
-            pass: Pass::Held,
+            mode: Mode::Held,
             in_pieces: true,
             ..Self::default()
         }
@@ -78,7 +78,7 @@ impl Flow {
     /// Combines two flows, taking the more disruptive value of each setting.
     pub(crate) fn combine(self, other: &Self) -> Self {
         Self {
-            pass: self.pass.max(other.pass),
+            mode: self.mode.max(other.mode),
             delay: self.delay.max(other.delay),
             jitter: self.jitter.max(other.jitter),
             bytes_per_s: self.bytes_per_s.into_iter().chain(other.bytes_per_s).min(),
@@ -155,7 +155,7 @@ async fn pump(
 }
 
 async fn cut_or_reset(mut flow: watch::Receiver<Flow>, resets: u64) {
-    let changed = flow.wait_for(|flow| flow.pass == Pass::Cut || flow.resets != resets);
+    let changed = flow.wait_for(|flow| flow.mode == Mode::Cut || flow.resets != resets);
     if changed.await.is_err() {
         // The watch channel is closed, so this connection can no longer be cut or reset.
         std::future::pending::<()>().await;
@@ -197,7 +197,7 @@ async fn write(
     mut flow: watch::Receiver<Flow>,
 ) -> CopyEnd {
     let mut lost = false;
-    // The time when the last `in_pieces` hold ended. Chunks that were due by then are paced.
+    // The time when held bytes were last released with `in_pieces` set. Chunks that were due by then are paced.
     let mut released_at = None;
     loop {
         let next = tokio::select! {
@@ -210,15 +210,15 @@ async fn write(
         }
         let in_pieces = {
             let flow = flow.borrow();
-            flow.in_pieces && flow.pass == Pass::Held
+            flow.in_pieces && flow.mode == Mode::Held
         };
-        if flow.wait_for(|flow| flow.pass != Pass::Held).await.is_err() {
+        if flow.wait_for(|flow| flow.mode != Mode::Held).await.is_err() {
             return CopyEnd::Reset;
         }
         if in_pieces {
             released_at = Some(Instant::now());
         }
-        if lost || flow.borrow().pass == Pass::Dropped {
+        if lost || flow.borrow().mode == Mode::Dropped {
             lost = true;
             if next.is_none() {
                 wait_until_open(flow.clone()).await;
@@ -243,7 +243,7 @@ async fn write(
 
 async fn wait_until_open(mut flow: watch::Receiver<Flow>) {
     // An error means that the watch channel is closed, so there is nothing to wait for.
-    let _open = flow.wait_for(|flow| flow.pass == Pass::Open).await;
+    let _open = flow.wait_for(|flow| flow.mode == Mode::Open).await;
 }
 
 async fn send(to: &mut (impl AsyncWrite + Unpin), bytes: &Bytes, flow: &watch::Receiver<Flow>) -> io::Result<()> {

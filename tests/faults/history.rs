@@ -105,7 +105,7 @@ pub struct WatchStream {
     pub selector: Selector,
     /// The start position.
     pub start: Start,
-    /// The maximum age of the view; None = the default of 10 s, 0 = unlimited.
+    /// The maximum age of the view. `None` selects the default of 10 s, and 0 means unlimited.
     #[serde(default)]
     pub max_age_ns: Option<u64>,
     /// True if the client deliberately pauses reading. Delivery latency isn't checked for such streams.
@@ -294,7 +294,7 @@ pub enum Payload {
 }
 
 /// The registry payload of a log entry. Recorded histories store the original protobuf as hex, while hand-written
-/// histories spell out the renewals and [`Request`]s.
+/// histories list the renewals and [`Request`]s as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
     /// The lease timestamp, in nanoseconds.
@@ -326,7 +326,8 @@ pub struct NodeHash {
     pub hash: String,
 }
 
-/// The part of a node's log that would survive a power cut. Recorded at each change, before the node acts on it.
+/// The part of a node's log that would survive a power cut. Recorded whenever it changes, before the node acts on the
+/// change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Durable {
     /// The time of the change.

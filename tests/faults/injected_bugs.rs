@@ -1,5 +1,5 @@
-//! Tests the checkers by injecting known bugs, one at a time. A checker listed in the table must catch each bug within
-//! its budget, and the same harness must report nothing when no bug is enabled.
+//! Tests the checkers by injecting known bugs, one at a time. Each bug must be caught within its budget by one of the
+//! checkers listed for it, and the same harness must report nothing when no bug is enabled.
 //!
 //! `injected-bugs.patch` contains the bugs, and the *crash points* where `crash.rs` aborts the process.
 //! `scripts/faults --injected-bugs` applies the patch to a copy of the tree. See `docs/reliability.md` for how to

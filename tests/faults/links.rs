@@ -12,7 +12,7 @@ use std::{
 use tokio::sync::watch;
 
 use crate::{
-    flow::{Flow, Pass},
+    flow::{Flow, Mode},
     overlapping::Overlapping,
 };
 
@@ -148,7 +148,7 @@ impl<E: Clone + Ord> Links<E> {
 
     /// Returns true if bytes pass from one endpoint to the other, even if only slowly or intermittently.
     pub(crate) fn passes(&self, from: E, to: E) -> bool {
-        let passes = |link: &Link| link.flow.pass == Pass::Open || link.flow.flaps;
+        let passes = |link: &Link| link.flow.mode == Mode::Open || link.flow.flaps;
         self.lock().links.get(&(from, to)).is_none_or(passes)
     }
 
@@ -184,7 +184,7 @@ impl Connection {
     /// Recomputes the effective flow. Link cuts and resets take precedence over the connection's overrides.
     fn update(&self, link: &Flow) {
         let mut flow = link.clone();
-        if let Some(own_flow) = self.overrides.current().filter(|_| link.pass != Pass::Cut) {
+        if let Some(own_flow) = self.overrides.current().filter(|_| link.mode != Mode::Cut) {
             flow.copy_settings(own_flow);
         }
         self.flow.send_replace(flow);
@@ -197,7 +197,7 @@ mod tests {
 
     fn held() -> Flow {
         Flow {
-            pass: Pass::Held,
+            mode: Mode::Held,
             ..Flow::default()
         }
     }
@@ -210,9 +210,9 @@ mod tests {
         let first = links.override_flow(half.clone(), held());
         let second = links.override_flow(half, held());
         drop(first);
-        assert_eq!(flow.borrow().pass, Pass::Held);
+        assert_eq!(flow.borrow().mode, Mode::Held);
         drop(second);
-        assert_eq!(flow.borrow().pass, Pass::Open);
+        assert_eq!(flow.borrow().mode, Mode::Open);
     }
 
     #[test]
@@ -224,14 +224,14 @@ mod tests {
         assert_eq!(halves.len(), 2);
         assert!(halves.iter().all(|half_connection| !half_connection.carries_responses));
         let _guard = links.override_flow(halves[0].clone(), held());
-        assert_eq!((one.borrow().pass, other.borrow().pass), (Pass::Held, Pass::Open));
-        links.change(("a", "b"), |flow| flow.pass = Pass::Held);
+        assert_eq!((one.borrow().mode, other.borrow().mode), (Mode::Held, Mode::Open));
+        links.change(("a", "b"), |flow| flow.mode = Mode::Held);
         let _guard = links.override_flow(halves[0].clone(), Flow::default());
-        assert_eq!((one.borrow().pass, other.borrow().pass), (Pass::Open, Pass::Held));
-        links.change(("a", "b"), |flow| flow.pass = Pass::Cut);
-        assert_eq!(one.borrow().pass, Pass::Cut);
+        assert_eq!((one.borrow().mode, other.borrow().mode), (Mode::Open, Mode::Held));
+        links.change(("a", "b"), |flow| flow.mode = Mode::Cut);
+        assert_eq!(one.borrow().mode, Mode::Cut);
         links.heal();
-        assert_eq!((one.borrow().pass, other.borrow().pass), (Pass::Open, Pass::Open));
+        assert_eq!((one.borrow().mode, other.borrow().mode), (Mode::Open, Mode::Open));
         drop(one);
         assert_eq!(links.half_connections(|from, _| *from == "a"), halves[1..]);
     }

@@ -38,8 +38,8 @@ struct Sink {
 }
 
 impl Recorder {
-    /// Creates an in-memory recorder that measures time from now on tokio's clock. If tokio time is paused, call this
-    /// from inside the paused runtime.
+    /// Creates an in-memory recorder that uses tokio's clock, starting at zero. If tokio time is paused, call this from
+    /// inside the paused runtime.
     #[must_use]
     pub fn new(run: Run) -> Self {
         Self::with_clock(run, clock_since(Instant::now()))

@@ -76,7 +76,7 @@ fn main() -> ExitCode {
             .with_writer(std::io::stderr)
             .init();
     }
-    // Create the directory before randomness is simulated, so that a run doesn't depend on where its snapshots are.
+    // Create the directory before seeding the RNG, so that a run is the same with and without `--folder`.
     let scratch = arguments.folder.is_none().then(Scratch::new).transpose();
     let scratch = match scratch {
         Ok(scratch) => scratch,

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, time::Duration};
 use rand::{Rng as _, rngs::StdRng};
 
 use crate::{
-    flow::{Flow, Pass},
+    flow::{Flow, Mode},
     links::{FlowOverride, HalfConnection, Links},
 };
 
@@ -86,7 +86,7 @@ impl<E: Clone + Ord> Stragglers<E> {
 
     fn hold(&self, direction: usize) {
         for link in &self.held[direction] {
-            self.links.change(link.clone(), |flow| flow.pass = Pass::Held);
+            self.links.change(link.clone(), |flow| flow.mode = Mode::Held);
         }
     }
 }
@@ -95,7 +95,7 @@ impl<E: Clone + Ord> Drop for Stragglers<E> {
     fn drop(&mut self) {
         self.released.clear();
         for link in self.held.iter().flatten() {
-            self.links.change(link.clone(), |flow| flow.pass = Pass::Open);
+            self.links.change(link.clone(), |flow| flow.mode = Mode::Open);
         }
     }
 }

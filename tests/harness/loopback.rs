@@ -1,6 +1,6 @@
 //! Free addresses for tests that must know where a process will listen before it starts.
 //!
-//! Another test or an outgoing connection could take a free port of 127.0.0.1 before it is used. Each test process
+//! On 127.0.0.1, another test or an outgoing connection could take a free port first. Each test process
 //! therefore has its own address in 127/8, and uses each of its ports only once.
 
 use std::{

@@ -1,4 +1,4 @@
-//! Starts nodes for the tests, the fault injection, the simulation and the benchmarks.
+//! Starts nodes for tests, fault injection, simulation and benchmarks.
 //!
 //! - [`in_process`] assembles a node from the library. The caller can replace its disk, clock and network.
 //! - [`processes`] runs `roster server`.

@@ -26,7 +26,7 @@ enum Event {
     Pass { ms: u64, acknowledged: bool },
     /// A client sends a renewal, which waits in the leader's queue.
     Send { lease: u64 },
-    /// The leader's timer steps the lease clock.
+    /// The leader's timer advances the lease clock.
     Step,
     /// The leader proposes an entry with all queued renewals, or an empty one if `tick` is set.
     Close { tick: bool },
@@ -69,12 +69,12 @@ impl Clock for LeaseClock {
 }
 
 /// Injected bug: after a stall, the clock catches up on the lost time instead of discarding it.
-struct MakesUpForLostTime {
+struct CatchesUpAfterStall {
     reading: LeaseTime,
     last: Duration,
 }
 
-impl Clock for MakesUpForLostTime {
+impl Clock for CatchesUpAfterStall {
     fn begin(reading: LeaseTime, last: Duration) -> Self {
         Self { reading, last }
     }
@@ -202,7 +202,11 @@ impl<C: Clock> Model<C> {
                 let lease = change.before.as_ref().and_then(|before| before.lease_id());
                 let sent = self.acknowledged[&lease.expect("only an instance with a lease expires")];
                 if self.now < sent + Duration::from_millis(TTL_MS) {
-                    return Some(format!("{} ended at {:?}, renewed at {sent:?}", change.key(), self.now));
+                    return Some(format!(
+                        "{} expired at {:?}, renewed at {sent:?}",
+                        change.key(),
+                        self.now
+                    ));
                 }
             }
         }
@@ -224,8 +228,8 @@ fn count_early_expiries<C: Clock>(histories: usize) -> usize {
 }
 
 #[test]
-fn model_finds_clock_that_makes_up_for_time() {
-    assert!(count_early_expiries::<MakesUpForLostTime>(500) > 0);
+fn model_finds_clock_that_catches_up_after_stall() {
+    assert!(count_early_expiries::<CatchesUpAfterStall>(500) > 0);
 }
 
 #[test]
@@ -287,6 +291,7 @@ proptest! {
         cluster.pass(Duration::from_millis(ttl + 1_500));
         let gone = cluster.gone.get(&key("api/dead")).copied();
         let gone = gone.expect("the instance has expired");
-        prop_assert!(gone.took() <= gone.allowed(), "removed after {:?}, the limit is {:?}", gone.took(), gone.allowed());
+        let (delay, max_delay) = (gone.delay(), gone.max_delay());
+        prop_assert!(delay <= max_delay, "removed after {:?}, the limit is {:?}", delay, max_delay);
     }
 }

@@ -14,7 +14,7 @@ use roster::{
 
 use crate::support::invariants::assert_invariants;
 use crate::support::{
-    cluster::{Cluster, lease_seconds, seconds},
+    cluster::{Cluster, format_lease_time, seconds},
     key, spec,
 };
 
@@ -101,7 +101,7 @@ impl ScriptRunner {
     fn state(&self) -> String {
         let state = self.cluster.registry.state();
         let mut text = String::new();
-        let clock = lease_seconds(state.clock());
+        let clock = format_lease_time(state.clock());
         let (instances, leases) = (state.instance_count(), state.lease_count());
         let _ = write!(
             text,
@@ -130,14 +130,14 @@ impl ScriptRunner {
     /// Reports how long an instance outlived its last renewal. Fails if that exceeds the guaranteed upper bound.
     fn check_expiry(&self, name: &str) -> Result<String, Failure> {
         let gone = self.cluster.gone.get(&key(name)).ok_or("the instance still exists")?;
-        let (took, allowed) = (gone.took(), gone.allowed());
-        if took > allowed {
-            return Err(format!("{} is longer than {}", seconds(took), seconds(allowed)).into());
+        let (delay, max_delay) = (gone.delay(), gone.max_delay());
+        if delay > max_delay {
+            return Err(format!("{} is longer than {}", seconds(delay), seconds(max_delay)).into());
         }
         Ok(format!(
             "removed {} after its last renewal was sent; the limit is {}: TTL {}, 1 s, {} unavailable, {} leader changes",
-            seconds(took),
-            seconds(allowed),
+            seconds(delay),
+            seconds(max_delay),
             seconds(gone.renewed.ttl.as_duration()),
             seconds(gone.renewed.unavailable),
             gone.renewed.leader_changes,
@@ -164,7 +164,7 @@ impl ScriptRunner {
         }
     }
 
-    /// Advances time until no lease is due, and returns how many entries that took.
+    /// Advances time until all overdue leases have expired, and reports how many entries that took.
     fn until_nothing_is_due(&mut self) -> String {
         let (entries, started_at) = (self.cluster.entries, self.cluster.now);
         self.cluster.most_removed = 0;
@@ -278,7 +278,7 @@ impl ScriptRunner {
                 output = format!(
                     "{} the lease clock reads {}",
                     seconds(self.cluster.now),
-                    lease_seconds(reading)
+                    format_lease_time(reading)
                 );
             }
             "check-expiry" => output = self.check_expiry(next_argument(&mut arguments, "a name")?)?,

@@ -132,7 +132,7 @@ fn check_order(before: Revision, entry: &Entry, applied: &Applied) {
 /// must not affect a newer incarnation. A lease is removed at most once, and can't be renewed afterwards.
 #[derive(Default)]
 struct IncarnationChecker {
-    /// The last incarnation of each key.
+    /// The latest incarnation of each key.
     incarnation: BTreeMap<InstanceKey, Incarnation>,
     /// The incarnations that were explicitly deregistered.
     deregistered: BTreeSet<(InstanceKey, Incarnation)>,

@@ -72,7 +72,7 @@ async fn acknowledged_writes_survive_kill_of_leader() {
         while client.register(permanent("web", &id)).await.is_err() {
             assert!(
                 Instant::now() < deadline,
-                "no write within {TIMEOUT:?}\n{}",
+                "no write succeeded within {TIMEOUT:?}\n{}",
                 cluster.logs()
             );
         }
@@ -83,7 +83,7 @@ async fn acknowledged_writes_survive_kill_of_leader() {
             break;
         }
     }
-    println!("longest gap between acknowledged registers: {gap:?}");
+    println!("longest gap between acknowledged registrations: {gap:?}");
     cluster.nodes[leader].start();
     cluster.nodes[leader].wait_ready().await;
     for node in &cluster.nodes {
@@ -156,7 +156,10 @@ async fn watch_reports_expiry_and_node_shutdown() {
         }
     }
     let lifetime = sent_at.elapsed();
-    assert!(lifetime >= Duration::from_millis(900), "gone after {lifetime:?}");
+    assert!(
+        lifetime >= Duration::from_millis(900),
+        "expired after only {lifetime:?}"
+    );
     assert_eq!(cluster.nodes[1].terminate().await, Some(0), "{}", cluster.logs());
     let end = loop {
         match tokio::time::timeout(TIMEOUT, stream.message())

@@ -1,5 +1,5 @@
-//! Tests of `roster bench` against real nodes. Each workload runs for about a second, only to show that it works. No
-//! test asserts its speed.
+//! Tests of `roster bench` against real nodes. Each workload runs for about a second, only to show that it works.
+//! Performance isn't checked.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _},

@@ -79,7 +79,7 @@ async fn isolated_leader_answers_renewals_with_unconfirmed() {
         assert_eq!(
             outcomes(&response),
             [Outcome::Unconfirmed],
-            "a renewal {:?} after the followers were suspended",
+            "unexpected renewal outcome {:?} after the followers were suspended",
             isolated_at.elapsed()
         );
         let header = response.header.expect("the response has a header");
@@ -138,7 +138,7 @@ async fn resumed_leader_confirms_no_revoked_lease() {
         {
             assert!(
                 Instant::now() < deadline,
-                "no revocation within {TIMEOUT:?}\n{}",
+                "no revocation succeeded within {TIMEOUT:?}\n{}",
                 cluster.logs()
             );
         }
@@ -196,11 +196,11 @@ async fn leader_change_does_not_restart_ttl() {
     };
     let leaderless = leaderless.unwrap_or_default();
     let lifetime = expired_at - sent;
-    println!("TTL {TTL:?}, leader killed 5 s later, no reads for {leaderless:?}: gone {lifetime:?} after the register");
-    assert!(lifetime >= TTL, "gone after {lifetime:?}");
+    println!("expired after {lifetime:?} (TTL {TTL:?}, leader killed after 5 s, unavailable for {leaderless:?})");
+    assert!(lifetime >= TTL, "expired after only {lifetime:?}");
     // The guaranteed upper bound, plus 1 s of slack for a busy machine. If the leader change had reset the TTL, the
     // instance would live at least 5 s longer.
     let limit = TTL + Duration::from_millis(1_250) + leaderless + Duration::from_secs(1);
     let since_ack = expired_at - acknowledged;
-    assert!(since_ack <= limit, "gone after {since_ack:?}, limit {limit:?}");
+    assert!(since_ack <= limit, "expired after {since_ack:?}, limit {limit:?}");
 }

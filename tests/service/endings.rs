@@ -120,7 +120,7 @@ async fn calls_fail_in_time(client: &mut RegistryClient<Channel>) {
     );
     assert!(
         started_at.elapsed() < Duration::from_secs(7),
-        "the calls took longer than 5 s and 1 s: {:?}",
+        "the calls exceeded their timeouts of 5 s and 1 s: took {:?}",
         started_at.elapsed()
     );
 }

@@ -201,7 +201,7 @@ async fn watch_resumed_at_lagging_node_repeats_no_changes() {
         assert_ne!(
             message.kind(),
             Kind::Snapshot,
-            "the node sent a snapshot although the history suffices"
+            "the node sent a snapshot instead of resuming from its history"
         );
         for change in &message.changes {
             assert!(

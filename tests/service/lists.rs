@@ -228,7 +228,7 @@ async fn page_token_expires_with_its_pinned_version() {
         let rejected = client.list(request).await.expect_err("the page token is invalid");
         assert_eq!(error_detail(&rejected).violations[0].0, "page_token");
     }
-    // A node pins at most 64 versions and then drops the oldest.
+    // A node keeps at most 64 pinned states for paged lists, and evicts the oldest.
     for _ in 0..70 {
         client.list(request.clone()).await.expect("the list succeeds");
     }

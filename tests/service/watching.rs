@@ -77,7 +77,7 @@ fn in_default_namespace(mut key: roster::wire::v1::InstanceKey) -> roster::wire:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watch_follows_changes_of_selector_match() {
+async fn watch_reports_instance_leaving_and_entering_selector() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.nodes[0].registry().await;
     put(&mut client, record("web", "a", 0)).await;

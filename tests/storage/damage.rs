@@ -12,7 +12,7 @@ use crate::support::*;
 
 const RECORDS: u64 = 400;
 
-/// Returns the directory of a crashed log. Each entry was synced separately and is still in the write-ahead log.
+/// Returns a log directory as a crash would leave it. Each entry was synced separately and is still in the WAL.
 fn crashed_log() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());

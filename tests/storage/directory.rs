@@ -165,7 +165,7 @@ fn directory_without_permission_is_rejected() {
         let error = DataDir::open(&closed).expect_err("a read-only directory should be rejected");
         error.to_string()
     } else if is_installed("setpriv") {
-        // Root bypasses permission checks, so run as an unprivileged user, from a copy of the binary it can read.
+        // Root bypasses permission checks, so run a readable copy of the binary as an unprivileged user.
         let program = directory.path().join("program");
         fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();

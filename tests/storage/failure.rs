@@ -343,7 +343,7 @@ fn fail_with_queued_writes(directory: &Path) {
 
 const POWER_CUTS: u64 = 5;
 
-/// A shell script that runs the child on a disk image and copies the files from each image that the child has saved.
+/// A shell script that runs the child on a disk image and then extracts the files from each saved copy of it.
 const DISK_IMAGE_SCRIPT: &str = r#"unshare -m sh -c '
     cd "$STORAGE_TEST_DIRECTORY" && mkdir disk cut || exit 1
     truncate -s 64M disk.img && mkfs.ext4 -q disk.img || exit 1
@@ -370,7 +370,7 @@ fn lose_power(directory: &Path) {
             log.purge_through(round, Bytes::from(round.to_string())).unwrap();
         }
         set_marker(&log, Marker::Vote, b"a vote").unwrap();
-        // These writes aren't synced when the power fails.
+        // These writes are still unsynced when the power fails.
         std::fs::write(directory.join(format!("disk/unsynced-{round}")), "not synced").unwrap();
         log.set_marker(Marker::Committed, Bytes::from_static(b"a hint"), None);
         let image = directory.join(format!("cut-{round}.img"));

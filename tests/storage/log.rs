@@ -108,7 +108,7 @@ fn unsynced_marker_survives_close() {
 }
 
 #[test]
-fn commit_marker_survives_kill_after_50_ms() {
+fn commit_marker_is_written_within_50_ms() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     let (mut awake, mut asleep) = (Vec::new(), Vec::new());
@@ -161,7 +161,7 @@ fn records_are_readable_before_they_are_durable() {
 }
 
 #[test]
-fn one_sync_confirms_waiting_writes_in_order() {
+fn one_sync_acknowledges_queued_writes_in_order() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path());
     let (release_tx, _finished_rx) = block_writer(&log, 0);

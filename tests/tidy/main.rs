@@ -173,7 +173,7 @@ fn check_common_rules(path: &str, text: &str) -> Vec<String> {
 
 /// Words that a doc comment must not begin with, because they start a fragment instead of a sentence.
 const FRAGMENT_STARTS: [&str; 7] = ["Who", "Whoever", "What", "Which", "How", "Where", "Whose"];
-/// Project-specific metaphors that have been replaced by standard terms, such as "watcher group" or "injected bug".
+/// Project-specific metaphors that comments must not use. See `docs/glossary.md` for the standard terms.
 const BANNED_TERMS: [&str; 12] = [
     "crowd",
     "hurry",
@@ -217,7 +217,7 @@ fn check_comments(path: &str, text: &str) -> Vec<String> {
     violations
 }
 
-/// Returns the files that no `mod` declares. They look like code, but they are never compiled.
+/// Returns the files that are never compiled because no `mod` declares them.
 fn undeclared_files(sources: &BTreeMap<&str, Source>) -> Vec<String> {
     let is_root = |path: &str| {
         let parts: Vec<&str> = path.split('/').collect();

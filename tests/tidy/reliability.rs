@@ -24,7 +24,7 @@ fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Returns the names after a word, such as `NAME` in "scenario `NAME`".
+/// Returns the backquoted names that follow `word`, such as `NAME` in "scenario `NAME`".
 fn names_after<'t>(text: &'t str, word: &str) -> Vec<&'t str> {
     let pattern = format!("{word} `");
     let matches = text

@@ -87,13 +87,13 @@ reasons! {
     ShuttingDown = "SHUTTING_DOWN", Unavailable, Some(100), false;
     /// The node is starting or catching up, and can't serve requests yet.
     NotReady = "NOT_READY", Unavailable, Some(500), false;
-    /// The node's state is older than the caller accepts.
+    /// The node's state is staler than the request allows.
     TooStale = "TOO_STALE", Unavailable, Some(500), false;
     /// A field of the request is invalid.
     InvalidField = "INVALID_FIELD", InvalidArgument, None, true;
     /// The instance doesn't exist.
     InstanceNotFound = "INSTANCE_NOT_FOUND", NotFound, None, true;
-    /// The lease has expired, was revoked or removed with its instance, or never existed.
+    /// The lease expired, was revoked, was removed with its instance, or never existed.
     LeaseNotFound = "LEASE_NOT_FOUND", NotFound, None, true;
     /// The member doesn't exist.
     MemberNotFound = "MEMBER_NOT_FOUND", NotFound, None, false;
@@ -103,7 +103,7 @@ reasons! {
     RevisionMismatch = "REVISION_MISMATCH", Aborted, None, true;
     /// The page token's revision is no longer available. Restart the list from the first page.
     PageExpired = "PAGE_EXPIRED", Aborted, None, false;
-    /// An instance with the same key has, or had, a later incarnation.
+    /// A later incarnation of the instance is registered, or was registered and then removed.
     Fenced = "FENCED", FailedPrecondition, None, true;
     /// The last voter can't be removed.
     LastVoter = "LAST_VOTER", FailedPrecondition, None, false;

@@ -67,7 +67,7 @@ pub const FENCES_MAX_RANGE: RangeInclusive<i64> = 1_000..=1_000_000;
 pub const REQUEST_ID_MAX_BYTES: usize = 128;
 /// The default limit on request ids kept for deduplication (a replicated setting).
 pub const REMEMBERED_REQUESTS_MAX: u64 = 250_000;
-/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s, and the minimum
+/// The valid range of `max_remembered_requests`. Clients rely on retries being deduplicated for 10 s. The lower bound
 /// guarantees this at up to 1,000 writes per second.
 pub const REMEMBERED_REQUESTS_MAX_RANGE: RangeInclusive<i64> = 10_000..=1_000_000;
 /// The default number of instances per page.

@@ -75,7 +75,7 @@ pub struct ListResponse {
 /// A `roster.v1.WatchResponse`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct WatchResponse {
-    /// The id of the watch on a stream.
+    /// The id of the watch within its stream.
     #[prost(int64, tag = "1")]
     pub watch_id: i64,
     /// The encoded response header.
@@ -93,7 +93,7 @@ pub struct WatchResponse {
     /// True if more messages follow that must be applied atomically with this one.
     #[prost(bool, tag = "6")]
     pub more: bool,
-    /// The reason for a new snapshot.
+    /// The reason why the watch was reset with a snapshot.
     #[prost(message, optional, tag = "7")]
     pub reset: Option<v1::Reset>,
     /// The reason why the watch terminated.
@@ -102,7 +102,7 @@ pub struct WatchResponse {
 }
 
 /// A `roster.v1.WatchResponse` as the server sends it: the concatenation of two partial messages, which Protobuf
-/// decoders merge. A decoded message has all fields in `rest`.
+/// decoders merge. Decoding puts all fields in `rest`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SharedWatchResponse {
     /// The fields that aren't in `shared`.

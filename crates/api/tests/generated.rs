@@ -1,4 +1,4 @@
-//! Compares the committed code in `generated/` with `proto/`. `UPDATE_GOLDEN=1` writes it again.
+//! Checks that the committed code in `generated/` matches `proto/`. Set `UPDATE_GOLDEN=1` to regenerate it.
 
 use std::{env, error::Error, fs};
 

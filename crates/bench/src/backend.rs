@@ -170,7 +170,7 @@ pub struct WatchMessage<T> {
     pub watch_id: i64,
     /// The type of the message.
     pub kind: WatchKind,
-    /// The changes, or a part of a snapshot.
+    /// The changes, or part of a snapshot.
     pub changes: T,
     /// True if more messages follow that must be applied atomically with this one.
     pub more: bool,
@@ -190,5 +190,5 @@ pub enum WatchKind {
 }
 
 /// A watch message in the expiry workload. It holds the indexes of the expired instances or, for a snapshot, of the
-/// surviving instances. Unexpected changes are `None`.
+/// surviving instances. Any other change is represented as `None`.
 pub type ExpiryMessage = WatchMessage<Vec<Option<usize>>>;

@@ -86,7 +86,7 @@ impl KeepaliveBench {
             return usage_error(
                 "--ids-per-message",
                 format!(
-                    "must not exceed the leases per stream: {per_stream} with {} leases on {} streams",
+                    "must not exceed {per_stream}, the number of leases per stream ({} leases / {} streams)",
                     self.leases, self.streams
                 ),
             );

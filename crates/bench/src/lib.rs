@@ -1,7 +1,7 @@
 //! The workloads of `roster bench`, which measure the performance of a running cluster.
 //!
-//! Each [`Workload`] is written against the traits in [`backend`]. [`Roster`] implements them here, and `benches/etcd`
-//! implements them for etcd.
+//! Each [`Workload`] is written against the traits in [`backend`]. This crate implements them for [`Roster`], and
+//! `benches/etcd` implements them for etcd.
 //!
 //! All clients run in this process. They call the API through its generated stubs, without the client library's
 //! retries, so every response and error is counted. An operation is measured if it was sent after the warm-up. Each

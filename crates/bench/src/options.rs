@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn default_connects_to_each_node() {
+    fn default_connection_count_covers_every_node() {
         let mut common = CommonArgs::default();
         assert_eq!(common.connections_for(1).count(3), 3);
         assert_eq!(common.connections_for(128).count(3), 8);

@@ -61,7 +61,7 @@ impl SharedLease {
     }
 }
 
-/// Returns clients that register new instances, each with its own service and shared lease.
+/// Returns clients that register new instances. Each client has its own service, and its instances share a lease.
 pub(crate) fn clients<B: Backend>(
     bench: &Bench<'_, B>,
     load: &LoadArgs,

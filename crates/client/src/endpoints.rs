@@ -31,7 +31,7 @@ pub enum EndpointError {
     #[error("invalid endpoint {0:?}: expected host:port with a port from 1 to 65535")]
     Port(String),
     /// A bare port without a preceding host.
-    #[error("invalid endpoint {0:?}: a bare port must follow a host:port")]
+    #[error("invalid endpoint {0:?}: missing host; use host:port, or host:7400,7401 for several ports on one host")]
     MissingHost(String),
     /// An IPv6 address without brackets.
     #[error("invalid endpoint {0:?}: IPv6 addresses need brackets, as in [::1]:7400")]

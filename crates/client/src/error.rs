@@ -249,13 +249,13 @@ mod tests {
     }
 
     #[test]
-    fn unavailable_without_outcome_may_be_applied() {
+    fn unavailable_without_outcome_means_outcome_unknown() {
         assert!(!api_error(Reason::LeaderChanged, None).is_not_applied());
         assert!(api_error(Reason::LeaderChanged, Some(WriteOutcome::NotApplied)).is_not_applied());
     }
 
     #[test]
-    fn inactive_format_is_not_permanent() {
+    fn format_not_active_error_is_transient() {
         assert!(!api_error(Reason::FormatNotActive, None).is_permanent());
         assert!(api_error(Reason::Fenced, None).is_permanent());
     }

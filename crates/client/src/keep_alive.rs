@@ -22,7 +22,7 @@ use crate::{
     nodes::{Node, next_message, stream_closed},
 };
 
-/// The upper bound on the time a node takes to respond to a renewal, possibly with `UNCONFIRMED`. Capped at TTL / 4.
+/// A node responds to a renewal within this time or TTL / 4, whichever is less, if necessary with `UNCONFIRMED`.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The allowance for network delay. Capped at TTL / 10.
 const NETWORK_DELAY: Duration = Duration::from_millis(250);
@@ -32,8 +32,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const REQUEST_QUEUE_MAX: usize = 2;
 /// The maximum number of unread events. Further events are dropped, because renewals must not wait for the application.
 const EVENTS_MAX: usize = 64;
-/// The client gives up on a lease early, by this margin plus 1 % of the TTL. The 1 % covers clock drift, and
-/// `EXPIRY_SAFETY_MARGIN` covers the delay in notifying the application.
+/// The client treats a lease as lost before its TTL has elapsed: 1 % of the TTL earlier to allow for clock drift, and
+/// this much earlier again to leave time to notify the application.
 const EXPIRY_SAFETY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the time at which a lease is considered lost, given the send time of its last acknowledged renewal.
@@ -201,8 +201,8 @@ impl LeaseRenewer {
     }
 }
 
-/// Returns true if renewing on another node is pointless. Unlike [`Error::is_permanent`], this distrusts most status
-/// codes without a Roster reason, because a proxy can reset a stream with any code.
+/// Returns true if renewing on another node is pointless. Unlike [`Error::is_permanent`], this ignores most status
+/// codes that lack a Roster reason, because a proxy can reset a stream with any code.
 fn stops_renewals(error: &Error) -> bool {
     error.is_method_denied() || (error.reason().is_some() && !error.is_retryable())
 }
@@ -236,7 +236,7 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Starts renewing the lease immediately. `ttl` applies until the first response reports the actual TTL.
+    /// Starts renewing the lease immediately. `ttl` is assumed until the first response reports the actual TTL.
     #[must_use]
     pub fn start(client: Client, lease_id: i64, ttl: Duration) -> Self {
         let (tx, events) = mpsc::channel(EVENTS_MAX);

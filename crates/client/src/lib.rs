@@ -3,8 +3,8 @@
 //! * [`Client`]: one method per RPC. If a node can't be reached or has no leader or quorum, the call is retried on the
 //!   next node until its deadline. Each write has a `request_id`, so it takes effect at most once, even if it is
 //!   retried.
-//! * [`Registration`]: keeps one instance registered in the background. It renews the lease, re-registers if it is
-//!   lost, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
+//! * [`Registration`]: keeps one instance registered in the background. It renews the lease, re-registers if the lease
+//!   is lost, and deregisters on [`Registration::close`]. It warns the application *before* the lease can expire.
 //! * [`KeepAlive`]: renews a lease in the background, with the same warning.
 //! * [`Watcher`]: a watch that fails over between nodes and maintains a view of the selected instances.
 //!

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_failures_skip_one_node() {
+    fn concurrent_failures_cause_only_one_failover() {
         let nodes = three_nodes();
         let node = nodes.current();
         nodes.fail_over(node);

@@ -7,7 +7,7 @@ pub(crate) fn random_u64() -> u64 {
     RandomState::new().hash_one(0_u8)
 }
 
-/// Returns a random `request_id`, for writes that are sent without this client.
+/// Returns a random `request_id`, for callers that send writes through the generated stubs.
 #[must_use]
 pub fn request_id() -> String {
     format!("{:016x}{:016x}", random_u64(), random_u64())

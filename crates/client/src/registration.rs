@@ -108,7 +108,7 @@ impl Registration {
         }
     }
 
-    /// Like [`Registration::begin`], but returns once the instance is registered, or an error if the first call fails.
+    /// Like [`Registration::begin`], but waits until the instance is registered. Fails if the first call fails.
     pub async fn start(
         client: Client,
         instance: v1::Instance,
@@ -206,8 +206,8 @@ struct RegistrationTask {
     state: watch::Sender<RegistrationState>,
     /// True if any Register so far may have taken effect.
     maybe_registered: bool,
-    /// A Register whose outcome is unknown. It is retried, with the same `request_id`, until a node responds. Otherwise
-    /// a delayed attempt could overwrite a newer Register.
+    /// A Register whose outcome is unknown. It is retried with the same `request_id` until a node responds, because a
+    /// delayed attempt could otherwise overwrite a newer Register.
     pending_request: Option<v1::RegisterRequest>,
 }
 

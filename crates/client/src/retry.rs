@@ -12,16 +12,16 @@ use crate::{Error, ErrorKind, Options, random::random_u64};
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 /// The maximum backoff of a unary call. It is short because an election takes well under a second.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
-/// The maximum delay that an overloaded node can request.
+/// The cap on the retry delay that an overloaded node suggests.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 /// The per-attempt timeout. A node that never responds, because it is stopped or behind a firewall that drops packets,
 /// must not use up the whole deadline.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The time limit for retrying a write. It must stay below the cluster's 60 s deduplication window.
 pub(crate) const WRITE_RETRY_MAX: Duration = Duration::from_secs(50);
-/// The minimum retention of a `request_id` in the deduplication table. After that, newer ids may evict it.
+/// The minimum time for which the cluster remembers a `request_id`. After that, newer ids may evict it.
 const DEDUPLICATION_WINDOW_MIN: Duration = Duration::from_secs(10);
-/// The minimum time for an attempt. If less is left, the call fails without another attempt.
+/// The minimum timeout for an attempt. If less time remains, the call fails without another attempt.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 /// The maximum number of attempts per call. This is a backstop; the deadline normally expires first.
 const ATTEMPTS_MAX: usize = 1_000;
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn one_unknown_attempt_makes_write_unknown() {
+    fn one_ambiguous_attempt_makes_outcome_unknown() {
         let (mut attempts, now) = attempts(CallKind::Write);
         assert!(attempts.on_failure(connection_lost(), now).is_ok());
         let late = now + OPTIONS.unavailable_timeout;

@@ -207,7 +207,7 @@ impl Client {
     }
 
     /// Queries the node's gRPC health service. The service `""` reports whether the process and its disk work, and
-    /// `roster.v1.Registry` whether the node can serve linearizable reads.
+    /// `roster.v1.Registry` reports whether the node can serve linearizable reads.
     pub async fn health(&self, service: &str) -> Result<HealthCheckResponse, Error> {
         let request = HealthCheckRequest {
             service: service.into(),

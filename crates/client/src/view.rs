@@ -11,8 +11,8 @@ fn key_of(key: &v1::InstanceKey) -> Key {
     (key.namespace.clone(), key.service.clone(), key.id.clone())
 }
 
-/// The instances that match a watch's selector, ordered by key. A watcher applies each step atomically, so its view
-/// never shows a state that didn't exist.
+/// The instances that match a watch's selector, ordered by key. A watcher applies each set of changes atomically, so
+/// its view never shows a state that didn't exist.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     instances: BTreeMap<Key, Arc<v1::Instance>>,

@@ -1,7 +1,7 @@
 //! A watch that fails over between nodes.
 //!
 //! A *step* is a snapshot or a set of changes that must be applied atomically, and may span several messages. The
-//! watcher buffers messages until one has `more` unset, and only then updates its view. After a failure, it drops an
+//! watcher buffers messages until one has `more == false`, and then updates its view. After a failure, it drops an
 //! incomplete step and resumes the watch on the next node, from the position of the last complete step.
 
 use std::{sync::Arc, time::Duration};

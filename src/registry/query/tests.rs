@@ -102,7 +102,7 @@ fn page_continues_after_any_key() {
 }
 
 #[test]
-fn serving_and_matches_exclude_other_instances() {
+fn select_applies_serving_filter_and_match_conditions() {
     let mut harness = populated_harness();
     let mut down = spec("a/web/1");
     down.status = Status::Down;
@@ -153,7 +153,7 @@ fn services_and_namespaces_are_counted_and_paged() {
 }
 
 #[test]
-fn service_revision_follows_removal_of_newest_instance() {
+fn removing_newest_instance_recomputes_service_revision() {
     let mut harness = populated_harness();
     let max_mod_revision = |harness: &RegistryHarness| {
         let a = Namespace::parse("a").unwrap();

@@ -1,8 +1,8 @@
 //! The Watch and WatchMany calls.
 //!
 //! Each watch runs in a task that reads one batch of changes at a time from the watch hub, and sends it when the
-//! stream's buffer has space. A client that stops reading ties up only a few messages and at most one snapshot until
-//! its stream is closed.
+//! stream's buffer has space. If a client stops reading, the node holds only a few messages and at most one snapshot
+//! for it until the stream is closed.
 
 mod batching;
 mod many;

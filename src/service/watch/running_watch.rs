@@ -91,7 +91,7 @@ impl RunningWatch {
             Some(delivery) => self.deliver(tx, delivery).await?,
             None => self.send_progress(tx).await?,
         }
-        // A delivery can only push the deadline back, so let the timer fire early instead of resetting it every time.
+        // A delivery can only postpone the deadline, so let the timer fire early instead of resetting it every time.
         let mut timer = pin!(tokio::time::sleep_until(self.next_deadline()?));
         loop {
             tokio::select! {
@@ -166,8 +166,8 @@ impl RunningWatch {
 
     /// Adds the watch id and the header to a response, and sends it.
     fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
-        // Read the node's staleness before checking for unread changes. If a write races with us, we overestimate
-        // staleness, which is safe.
+        // Read the age of the node's state before checking for unread changes. A concurrent write can then only cause
+        // the age to be overestimated, which is safe.
         let (now, node_age) = (Instant::now(), self.node.age());
         if self.watch.is_up_to_date() {
             (self.synced_at, self.age_at_sync) = (now, node_age);

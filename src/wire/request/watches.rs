@@ -59,7 +59,7 @@ pub enum WatchMany {
     Create {
         /// The id of the watch on the stream. It can be invalid if `watch` is an error.
         watch_id: i64,
-        /// The watch, or its validation errors, which fail this watch but leave the stream open.
+        /// The watch or its validation errors. An invalid watch is rejected, but the stream stays open.
         watch: Result<Watch, FieldErrors>,
     },
     /// Cancels a watch.

@@ -43,8 +43,8 @@ pub(crate) struct Nodes {
     cluster: Cluster,
 }
 
-/// Runs a test on a new cluster of `size` nodes. The runtime has `threads` worker threads, or only the calling thread
-/// if that is 0. The runtime stops before the nodes are dropped, so no remaining task can keep a data directory open.
+/// Runs a test on a new cluster of `size` nodes. The runtime has `threads` worker threads; 0 means single-threaded.
+/// It stops before the nodes are dropped, so no remaining task can keep a data directory open.
 pub(crate) fn run_test<T>(size: u64, limits: HubLimits, threads: usize, test: impl AsyncFnOnce(&Nodes) -> T) -> T {
     // Locals are dropped in reverse order, so the runtime stops first, even if the test panics.
     let mut nodes = None;
@@ -90,7 +90,7 @@ impl Nodes {
         node.raft().set_disk_space(DiskSpace::Exhausted);
     }
 
-    /// Returns the leader, its gate, and a follower.
+    /// Returns the leader, its [`Gate`], and a follower.
     pub(crate) async fn leader_and_follower(&self) -> (&Node, &Gate, &Node) {
         let (leader, _term) = self.cluster.leader().await;
         let follower = (leader + 1) % self.nodes.len();

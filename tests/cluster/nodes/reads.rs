@@ -12,12 +12,12 @@ use crate::harness::in_process::eventually;
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 /// An upper bound on read latency: well above `READ_TIMEOUT` for busy machines, but below the read index timeout.
 const READ_DURATION_MAX: Duration = Duration::from_millis(1_200);
-/// The maximum duration of the leadership transfer. It leaves enough time for another read index request.
+/// The maximum duration of the leadership transfer: short enough to leave time for another read index request.
 const TRANSFER_DURATION_MAX: Duration = Duration::from_millis(700);
 const ATTEMPTS_MAX: usize = 10;
 
 #[test]
-fn read_keeps_deadline_while_read_index_hangs() {
+fn read_honours_deadline_while_read_index_hangs() {
     run_test(3, HubLimits::default(), 2, async |nodes| {
         let (_leader, gate, follower) = nodes.leader_and_follower().await;
         gate.shut();
@@ -35,7 +35,7 @@ fn read_keeps_deadline_while_read_index_hangs() {
 
 #[test]
 fn pending_read_switches_to_new_leader() {
-    // Retry if the leadership transfer is slow: we couldn't tell a prompt switch from a read index timeout.
+    // Retry if the leadership transfer is slow, because a prompt switch would then look like a read index timeout.
     let conclusive = (0..ATTEMPTS_MAX).any(|_| run_test(3, HubLimits::default(), 2, read_during_transfer));
     assert!(
         conclusive,

@@ -18,8 +18,8 @@ use tonic::Streaming;
 use super::fixture::{deregister, put, put_many, registry, run_test};
 use crate::support::{View, next, of, proto_duration};
 
-/// The length of the client's stall. A healthy node confirms that its state is fresh about every 0.5 s, so it does so
-/// several times during the stall.
+/// The length of the client's stall. A healthy node confirms its freshness about every 0.5 s, so the stall spans
+/// several confirmations.
 const READ_PAUSE: Duration = Duration::from_millis(1_500);
 /// The capacity of the send buffer, in messages. A single client read may drain the whole buffer.
 const SEND_BUFFER_LEN: u64 = 4;
@@ -256,7 +256,7 @@ impl ExpectedVersions {
         self.0.last_key_value().map_or(0, |(revision, _)| *revision)
     }
 
-    /// Applies a message to a view. After a complete step, the view must match its revision.
+    /// Applies a message to a view. After a complete step, the view must match the expected versions.
     fn take(&self, view: &mut View, message: WatchResponse) {
         let is_complete = !message.more;
         view.take(message);

@@ -63,7 +63,7 @@ struct FaultPeriod<'a> {
     affected: BTreeSet<&'a str>,
     /// True if an active fault has cost the cluster its majority.
     majority_lost: bool,
-    /// True if the majority was lost only to disk faults, which block writes but not reads.
+    /// True if only disk faults caused the loss of the majority. They block writes but not reads.
     reads_available: bool,
     /// True if one of the [`UNATTRIBUTABLE`] faults is active.
     unattributable: bool,
@@ -191,8 +191,8 @@ fn check_without_majority(input: &CheckInput<'_>, periods: &[FaultPeriod<'_>], f
     }
 }
 
-/// Checks that reachable nodes respond in time. Skips client library calls, lists and overviews, because each of them
-/// may consist of several RPCs.
+/// Checks that reachable nodes respond in time. Skips client library calls and paginated reads, which may consist of
+/// several RPCs.
 fn check_latency(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     for call in &input.history.calls {
         let Some(node) = &call.node else { continue };

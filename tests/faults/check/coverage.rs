@@ -24,7 +24,7 @@ pub struct RequiredCoverage {
     pub leader_changes: usize,
     /// Requires a lease expiry.
     pub expiry: bool,
-    /// Requires at least one write with an unknown outcome that was committed, and at least one that wasn't.
+    /// Requires that, of the writes with an unknown outcome, at least one was committed and at least one wasn't.
     pub unknown_both_ways: bool,
     /// Requires a resumed watch.
     pub resume: bool,

@@ -3,8 +3,8 @@
 //! The log doesn't record when a command was proposed, but it gives a lower bound: every command earlier in the log
 //! must already have been sent. A late attempt is therefore only detected if it follows another call's command.
 //!
-//! A node starts the timeout when the request arrives, so attempts that a fault may have delayed between the client and
-//! the first node aren't checked.
+//! A node starts the timeout when the request arrives, so an attempt isn't checked if a fault may have delayed it
+//! between the client and the first node.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::{
 
 /// The server's cap on waiting for a quorum, regardless of the caller's deadline.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node converts deadlines to the leader's clock using a reading that may be this old. A clock fault can therefore
-/// affect deadlines for this long after it is healed.
+/// A node converts deadlines to the leader's clock using a clock reading that may be up to this old. A clock fault can
+/// therefore affect deadlines for this long after it is healed.
 const CLOCK_READING_MAX_AGE: Duration = Duration::from_secs(2);
 /// Faults that affect the clocks used for deadlines.
 const CLOCK_FAULTS: [&str; 3] = ["clock_rate", "clock_still", "clock_leap"];
@@ -95,7 +95,7 @@ fn latest_proposal(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos> {
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         clippy::cast_precision_loss,
-        reason = "a few seconds"
+        reason = "the duration is at most a few seconds"
     )]
     let allowed = (call.deadline_ns.min(ns(QUORUM_TIMEOUT)) as f64 * (1.0 + input.options.drift)) as u64;
     let until = call.sent + allowed + ns(input.options.late_slack);
@@ -132,7 +132,7 @@ fn report_late_attempt(
     findings: &mut Findings<'_>,
 ) {
     let description = Description::new(format!(
-        "an attempt was proposed after its deadline: an earlier command in the log was sent at {}",
+        "an attempt was proposed after its deadline: its command follows one that was not sent until {}",
         time(earliest.at)
     ));
     let attempts = group.attempts.iter().take(4).map(|it| it.call);

@@ -4,9 +4,9 @@
 //! - L2: a lease expires at most TTL + 1 s after its last renewal, not counting time without a working leader.
 //! - L6: the client library reports that a lease may be lost before any client can see it expire.
 //!
-//! L2 uses every linearizable call as evidence, not just lists: a response at a revision before the expiry shows that
-//! the lease still existed when the call was sent. Any period in which no write or renewal completed is assumed to be
-//! leaderless, so L2 is weak under light traffic.
+//! L2 uses every linearizable call, not just lists: a response at a revision before the expiry shows that the lease
+//! still existed when the call was sent. Any period in which no write or renewal completed is assumed to be leaderless,
+//! so L2 is weak under light traffic.
 
 use std::collections::BTreeMap;
 
@@ -141,9 +141,9 @@ fn check_early_expiry(
     let ttls = suffix_min_ttls(lease);
     for (call_index, position) in renewals.iter().filter(|(_, position)| *position < end) {
         let call = &input.history.calls[*call_index];
-        // Every acknowledged retry has its own command, which renews the lease, so the TTL runs from the retry. But if
-        // that command may have come after the expiry, it may not have renewed anything, so count the TTL from the
-        // first attempt.
+        // Every acknowledged retry has its own command, which renews the lease, so the TTL runs from the retry. If the
+        // call's last command follows the expiry, the retry may not have renewed anything, so count the TTL from the
+        // first attempt instead.
         let renewing_call = if input.matches.last_commands[*call_index] < end {
             *call_index
         } else {

@@ -1,5 +1,5 @@
 //! W11: in a cluster without faults, a watch is never far behind. On a node that is cut off from the majority, a watch
-//! ends once its age exceeds its `max_age`.
+//! ends once its view is older than its `max_age`.
 //!
 //! Watchers that deliberately pause reading are exempt from the latency checks.
 
@@ -133,7 +133,7 @@ fn check_max_age(input: &CheckInput<'_>, stream: &WatchStream, max_age: u64, fin
         let since = first.get_or_insert(step).at;
         if step.at > since + ns(input.options.watch_end_max) {
             let description = Description::new(format!(
-                "a watch with a max_age of {} kept receiving steps that exceeded it from {} to {}",
+                "a watch stayed open although its view was older than its max_age ({}) from {} to {}",
                 time(max_age),
                 time(since),
                 time(step.at)

@@ -10,7 +10,7 @@
 //! | `writes` | I2, D1, N2: the responses to writes |
 //! | `late` | I7: attempts that are proposed after their deadline |
 //! | `reads`, `overviews` | I4a, I6; also N1, N3, L4, L5 when a read returns a record that violates them |
-//! | `watch`, `liveness` | W1 to W8, W10, W12, W13; W11 |
+//! | `watch`, `liveness` | W1 to W8, W10, W12 and W13 in `watch`; W11 in `liveness` |
 //! | `leases` | L1, L2, L6 |
 //! | `fencing` | N1, N3 in the log itself |
 //! | `nodes` | R1, R2, R3, D2 |

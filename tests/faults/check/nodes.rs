@@ -4,7 +4,7 @@
 //!   missing entries that it applied just before a `kill -9`, or that it lost in a power cut.
 //! - R2: without faults, every node catches up with acknowledged writes within a bounded time.
 //! - R3: a node's content hash matches the hash of the replayed log at the same index.
-//! - D2: everything that a leader considers committed is synced on a majority.
+//! - D2: every entry that a leader considers committed is durable on a majority of nodes.
 
 use std::collections::BTreeMap;
 
@@ -150,7 +150,7 @@ fn check_hashes(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     }
 }
 
-/// Checks D2: whatever a leader considers committed is synced on a majority at that time.
+/// Checks D2: when a leader commits an entry, the entry is already durable on a majority of nodes.
 fn check_durability(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     let quorum = input.history.run.nodes as usize / 2 + 1;
     let mut synced: BTreeMap<&str, (RunNanos, u64)> = BTreeMap::new();

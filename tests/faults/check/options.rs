@@ -57,7 +57,8 @@ pub struct CheckOptions {
     pub recovery_max: Duration,
     /// I5: the total time budget for all searches.
     pub wgl_time_max: Duration,
-    /// I5: the number of calls per window in the whole-state search. Reduce it for more than eight concurrent clients.
+    /// I5: the number of calls per window when all keys are checked together. Reduce it if more than eight clients run
+    /// concurrently.
     pub wgl_window: usize,
     /// The minimum coverage that the run must reach.
     pub coverage: RequiredCoverage,

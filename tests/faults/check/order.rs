@@ -38,7 +38,8 @@ pub(super) struct Order {
     observations: Vec<(RunNanos, Position, ObservedBy)>,
     /// For each log position, the first time a client saw the log reach or pass it.
     first_seen: Vec<RunNanos>,
-    /// For each revision, the send time and index of the latest linearizable call served at or below that revision.
+    /// Indexed by revision. Of the linearizable calls served at or below that revision, the one that was sent last, as
+    /// (send time, index in `history.calls`).
     last_sent: Vec<(RunNanos, Option<usize>)>,
 }
 
@@ -59,7 +60,8 @@ impl Order {
         self.first_seen.get(position).copied().unwrap_or(NEVER)
     }
 
-    /// Returns the send time and index of the latest linearizable call served below `revision`.
+    /// Finds the linearizable calls served below `revision`, and returns the one that was sent last, as (send time,
+    /// index in `history.calls`).
     pub(super) fn last_sent_below(&self, revision: i64) -> Option<(RunNanos, usize)> {
         let below = usize::try_from(revision).ok()?.checked_sub(1)?;
         let (at, call) = self.last_sent[below.min(self.last_sent.len() - 1)];
@@ -194,8 +196,8 @@ impl Sweep<'_, '_, '_> {
         self.observe(at, position, ObservedBy::Write(index));
     }
 
-    /// Reports a write that is ordered at or before a log position observed before the write was sent. The violated
-    /// invariant depends on the kind of observation.
+    /// Reports a write whose log position a client had already observed when the write was sent. The violated invariant
+    /// depends on the kind of observation.
     fn report_out_of_order(&mut self, index: usize, position: Position, floor: Option<(Position, ObservedBy)>) {
         let Some((floor, observer)) = floor else { return };
         let checker = match observer {
@@ -326,7 +328,8 @@ impl Sweep<'_, '_, '_> {
     }
 
     /// Checks a renewal response with a definite outcome (renewed or not found). The renewal must appear in a log entry
-    /// that ends at the response's revision, and must come after everything observed before the request was sent.
+    /// that ends at the response's revision. That entry must follow everything that clients had observed when the
+    /// request was sent.
     fn renewal(&mut self, at: RunNanos, index: usize, revision: i64, results: &[Renewed]) {
         let confirmed = |result: &&Renewed| result.outcome != RenewOutcome::Unconfirmed && result.lease > 0;
         let confirmed: Vec<&Renewed> = results.iter().filter(confirmed).collect();
@@ -426,7 +429,7 @@ impl Sweep<'_, '_, '_> {
         }
     }
 
-    /// Checks commands with no matching response, which come from attempts with an unknown outcome. Pairs the commands
+    /// Checks the commands that match no response. They come from attempts with an unknown outcome. Pairs the commands
     /// with those attempts in order. Each attempt must have been sent before any client saw the log reach its command.
     fn check_unmatched_commands(&mut self, matches: &Matches<'_>) {
         for group in matches.groups.values() {

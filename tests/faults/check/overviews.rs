@@ -25,7 +25,7 @@ enum ExpectedRow {
 struct ExpectedLease {
     lease: i64,
     own: bool,
-    /// The TTLs that the lease had while the registry was at the revision.
+    /// The TTLs that the lease had while this revision was current.
     ttl_ms: BTreeSet<u64>,
     /// The lower and upper bound on the remaining time.
     remaining_ns: [u64; 2],

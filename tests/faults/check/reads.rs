@@ -363,7 +363,7 @@ fn check_freshness(input: &CheckInput<'_>, call: &Call, findings: &mut Findings<
         && age_ns.is_none_or(|age| age > max_age + ns(input.options.lease_slack))
     {
         report(format!(
-            "a read with a max_age of {max_age} ns received an age of {age_ns:?}"
+            "a read with a max_age of {max_age} ns got a response whose age is {age_ns:?}"
         ));
     }
     if let Some(age) = age_ns {
@@ -371,7 +371,7 @@ fn check_freshness(input: &CheckInput<'_>, call: &Call, findings: &mut Findings<
     }
 }
 
-/// Checks that a stale response includes everything that any client had observed at least `age` before the call.
+/// Checks that a stale response includes every change that a client observed more than `age` before the call was sent.
 fn check_age(input: &CheckInput<'_>, call: &Call, revision: i64, age: u64, findings: &mut Findings<'_>) {
     #[allow(
         clippy::cast_possible_truncation,
@@ -387,7 +387,7 @@ fn check_age(input: &CheckInput<'_>, call: &Call, revision: i64, age: u64, findi
         && observed > input.replay.last_at(revision)
     {
         let description = Description::new(format!(
-            "a stale read claims to be at most {age} ns old, but is missing revision {}, which is older",
+            "a stale read claims to be at most {age} ns old, but lacks revision {}, which was observed before then",
             input.replay.revision_at(observed)
         ));
         findings.add_violation("I6", description.call(call).event(input.replay, observed));

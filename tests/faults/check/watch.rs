@@ -151,7 +151,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         {
             let checker = if self.just_resumed { "W12" } else { "W2" };
             let problem = format!(
-                "a snapshot at revision {} comes after position {position}",
+                "a snapshot at revision {} arrived when the watch was already at {position}",
                 step.revision
             );
             self.add_violation(checker, step, problem, findings);
@@ -198,7 +198,10 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         };
         if step.revision <= position {
             let checker = if self.just_resumed { "W12" } else { "W2" };
-            let problem = format!("a step to revision {} follows position {position}", step.revision);
+            let problem = format!(
+                "a step ends at revision {}, but the watch was already at {position}",
+                step.revision
+            );
             self.add_violation(checker, step, problem, findings);
         }
         self.check_order(step, findings);
@@ -298,7 +301,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         }
         if record.mod_revision > step.revision {
             let problem = format!(
-                "{key} at revision {} is beyond the step's position",
+                "{key} at revision {} is newer than the step that delivered it",
                 record.mod_revision
             );
             return Some(("W2", problem));
@@ -347,7 +350,7 @@ impl<'c, 'a> StreamChecker<'c, 'a> {
         })
     }
 
-    /// Marks the changes in `(after, through]` that the step should have delivered, but didn't, as overdue.
+    /// Records as overdue every change in `(after, through]` that the step should have delivered but didn't.
     fn add_pending(
         &mut self,
         after: i64,

@@ -87,7 +87,7 @@ fn add_commands(input: &CheckInput<'_>, group: &Group<'_>, description: Descript
     })
 }
 
-/// Checks that there are no more commands than attempts that may have caused them.
+/// Checks that a write appears in the log at most once for each attempt that may have been applied.
 fn check_command_count(
     input: &CheckInput<'_>,
     identity: &WriteIdentity,
@@ -105,7 +105,7 @@ fn check_command_count(
     } else if commands > 0 && sent == 0 {
         "a write was reported as not applied, but the log has it".to_owned()
     } else if commands > sent && !group.may_hide_retries() {
-        format!("the log has a write {commands} times, but only {sent} attempts may have caused it")
+        format!("a write appears {commands} times in the log, but only {sent} attempts could have been applied")
     } else {
         return;
     };

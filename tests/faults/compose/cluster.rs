@@ -107,7 +107,7 @@ impl Cluster {
     pub(super) async fn wait_ready(&self, nodes: &[usize], time_limit: Duration) -> Result<(), String> {
         let deadline = Instant::now() + time_limit;
         for &node in nodes {
-            while let Err(reason) = self.is_ready(node).await {
+            while let Err(reason) = self.check_ready(node).await {
                 if Instant::now() >= deadline {
                     return Err(format!("{} was not ready within {time_limit:?}: {reason}", name(node)));
                 }
@@ -118,7 +118,7 @@ impl Cluster {
     }
 
     /// Returns an error unless the node serves a linearizable list.
-    pub(super) async fn is_ready(&self, node: usize) -> Result<(), String> {
+    pub(super) async fn check_ready(&self, node: usize) -> Result<(), String> {
         let selector = v1::Selector {
             scope: Some(Scope::AllServices(true)),
             ..v1::Selector::default()
@@ -137,7 +137,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the state hashes of all nodes at one log index, or the last error if there was no common index.
+    /// Returns the state hashes of all nodes at one log index, or the last error if every attempt failed.
     pub(super) async fn state_hashes(&self) -> Result<Vec<v1::GetStateHashResponse>, String> {
         let mut last_error = "no node returned its status".to_owned();
         for _ in 0..HASH_ATTEMPTS {
@@ -198,7 +198,7 @@ impl Cluster {
             loop {
                 let (sent, start_count) = (recorder.now(), starts.load(Ordering::SeqCst));
                 let response = node_status(&target, node, STATUS_TIMEOUT).await;
-                // Discard the sample if the node restarted during the request: either process could have sent it.
+                // Discard the sample if the node restarted during the request: either process could have responded.
                 if let Ok(status) = response
                     && starts.load(Ordering::SeqCst) == start_count
                 {

@@ -14,7 +14,7 @@ use super::{
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout for a restarted node to begin serving requests.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for a wiped node to fail two attempts to start.
+/// The time to wait for a wiped node to refuse to start twice.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(40);
 /// The error that a wiped node logs when it refuses to start.
 const REFUSAL: &str = "this version can't replace a member";
@@ -66,7 +66,7 @@ impl FaultKind {
         // Targets are chosen by role, so the leader must be known.
         let Some(leader) = wait_leader(test).await else {
             let description = format!("no leader within {LEADER_TIMEOUT:?} with no faults active; skipping {self:?}");
-            test.findings.violation("whole-again-after-healing", description);
+            test.findings.violation("recovers-after-all-faults", description);
             return Ok(());
         };
         let duration = test.rng.random_range(FAULT_DURATION);
@@ -118,7 +118,7 @@ impl FaultKind {
         let all = test.cluster.all();
         if let Err(reason) = test.cluster.wait_ready(&all, RESTART_TIMEOUT).await {
             test.findings
-                .violation("whole-again-after-healing", format!("after {self:?}: {reason}"));
+                .violation("recovers-after-all-faults", format!("after {self:?}: {reason}"));
         }
         Ok(())
     }
@@ -183,7 +183,7 @@ async fn wipe(test: &mut TestRun, node: usize, leader: usize) -> io::Result<()> 
     wait_refused(test, node).await?;
     let others: Vec<usize> = test.cluster.all().into_iter().filter(|&other| other != node).collect();
     if let Err(reason) = test.cluster.wait_ready(&others, RESTART_TIMEOUT).await {
-        test.findings.violation("two-go-on-without-the-wiped", reason);
+        test.findings.violation("quorum-serves-after-wipe", reason);
     }
     test.cluster.count_start(node);
     test.cluster
@@ -205,9 +205,9 @@ async fn wait_refused(test: &mut TestRun, node: usize) -> io::Result<()> {
         let (restarts, code) = test.cluster.docker(move |docker| docker.restarts(node)).await?;
         let output = test.cluster.docker(move |docker| docker.log(node, 50)).await?;
         if restarts >= 2 && output.contains(REFUSAL) {
-            if test.cluster.is_ready(node).await.is_ok() {
+            if test.cluster.check_ready(node).await.is_ok() {
                 test.findings.violation(
-                    "a-wiped-node-is-refused",
+                    "wiped-node-cannot-start",
                     format!("{} is serving requests after its data was wiped", name(node)),
                 );
             }
@@ -219,7 +219,7 @@ async fn wait_refused(test: &mut TestRun, node: usize) -> io::Result<()> {
                 "{}: {restarts} restarts, exit code {code}, last log line: {last}",
                 name(node)
             );
-            test.findings.violation("a-wiped-node-is-refused", description);
+            test.findings.violation("wiped-node-cannot-start", description);
             return Ok(());
         }
         sleep(POLL_INTERVAL).await;

@@ -5,7 +5,7 @@
 //! | `docker` | the Docker commands that manage the project and inject faults |
 //! | `cluster` | requests to the nodes, and samples of their status |
 //! | `fault_kind` | the faults: kill, pause, disconnect, a removed volume, `down` and `up` |
-//! | `test_run` | one run, from the first start to collecting the evidence |
+//! | `test_run` | one run, from the first start to collecting its history and logs |
 //!
 //! Each run creates a project with its own network and volumes, and removes it at the end, even if the run fails. The
 //! history is kept only if there was a violation. `scripts/compose-test` builds the image.

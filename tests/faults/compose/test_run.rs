@@ -1,4 +1,4 @@
-//! Runs one test against a compose project: starts it and its clients, records the faults, and collects the evidence.
+//! Runs one test against a compose project: starts it and its clients, records the faults, and collects the history.
 
 use std::{
     io,
@@ -112,9 +112,9 @@ impl TestRun {
         fault
     }
 
-    /// Marks the point at which a cluster-wide fault has reached every node, and returns a second fault that covers the
-    /// total outage from now until [`Self::end_fault`]. `outer` also spans injection and recovery, when some nodes can
-    /// still respond, so it is marked as leaving a majority.
+    /// Returns a second fault that covers the total outage, from now until [`Self::end_fault`]. Call this once `outer`
+    /// has reached every node. Sets `majority_left` on `outer`, because it also spans injection and recovery, when some
+    /// nodes can still respond.
     pub(super) fn fault_reached_all(&self, outer: &mut Fault) -> Fault {
         let outage = Fault {
             from: self.recorder.now(),
@@ -131,7 +131,7 @@ impl TestRun {
         self.recorder.record(Event::Fault(Fault { until, ..fault }));
     }
 
-    /// Stops the clients and collects the evidence. All nodes must be running.
+    /// Stops the clients and collects the final reads, state hashes and logs. All nodes must be running.
     pub(super) async fn finish(mut self) -> io::Result<(History, Findings)> {
         self.wait(COOLDOWN).await;
         if self.samplers.iter().any(AbortOnDropHandle::is_finished) {
@@ -185,7 +185,7 @@ impl TestRun {
             let (_, code) = self.cluster.docker(move |docker| docker.restarts(node)).await?;
             if code != 0 {
                 let description = format!("{} exited with {code} after SIGTERM", name(node));
-                self.findings.violation("stops-in-order", description);
+                self.findings.violation("clean-shutdown", description);
             }
             let dir = self.dir.join(name(node));
             let committed = self

@@ -24,7 +24,7 @@ pub struct Call {
     /// The request id, which all attempts share. Ids that the client library generates aren't recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// The timeout sent with the request, in nanoseconds. If 0, it wasn't recorded and isn't checked.
+    /// The timeout sent with the request, in nanoseconds. 0 means that the timeout wasn't recorded and isn't checked.
     #[serde(default)]
     pub deadline_ns: u64,
     /// The request.
@@ -121,7 +121,7 @@ pub enum Request {
         #[serde(default)]
         min_revision: i64,
     },
-    /// A list, with all of its pages.
+    /// A listing of records, including all of its pages.
     List {
         /// The records to list.
         selector: Selector,
@@ -137,7 +137,7 @@ pub enum Request {
     },
     /// A read of leases, services or namespaces. The client may stop before the last page.
     Overview {
-        /// The kind of overview.
+        /// The leases, services or namespaces to read.
         of: Overview,
         /// True if the read has consistency `STALE`.
         #[serde(default)]
@@ -284,7 +284,7 @@ pub enum Reply {
         age_ns: Option<u64>,
         /// The records, in the order received.
         records: Vec<Record>,
-        /// The rows of an overview, in the order received.
+        /// The rows of an [`Overview`], in the order received.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         rows: Vec<Row>,
         /// True if the client stopped before the last page.
@@ -293,7 +293,7 @@ pub enum Reply {
     },
 }
 
-/// A row of an overview.
+/// A row in the response to an [`Overview`] read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Row {
@@ -310,7 +310,7 @@ pub enum Row {
         /// The number of attached instances.
         instances: u32,
     },
-    /// The key of an instance that the requested lease holds.
+    /// The key of an instance attached to the requested lease.
     Held(Key),
     /// A service that has instances.
     Service {
@@ -371,7 +371,7 @@ pub struct Record {
     pub lease: i64,
     /// The mark of the call that last wrote the record.
     pub mark: Mark,
-    /// The revision of the record's first change.
+    /// The revision at which the record was created.
     pub create_revision: i64,
     /// The revision of the record's last change.
     pub mod_revision: i64,

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_last_line_sets_cut_short() {
+    fn incomplete_last_line_sets_truncated() {
         let history = read(&format!("{RUN}\n{GRANT}\n{}", &GRANT[..40])).unwrap();
         assert_eq!((history.calls.len(), history.truncated), (1, true));
         let history = read(&format!("{RUN}\n{GRANT}")).unwrap();

@@ -64,7 +64,7 @@ pub(super) const ALL: &[(&str, Test)] = &[
     (NEEDS_COMMAND_LINE, super::power::committed_snapshot_survives_power_cut),
 ];
 
-/// This test re-executes the `faults` binary, so it can't run under `cargo test`.
+/// The name of the test that re-executes the `faults` binary and therefore can't run under `cargo test`.
 const NEEDS_COMMAND_LINE: &str = "committed_snapshot_survives_power_cut";
 
 /// Returns the test with this name.
@@ -226,7 +226,7 @@ fn commit_marker_survives_kill(dir: &Path) -> TestResult {
             }
             if started_at.elapsed() > MARKER_TIMEOUT {
                 break Err(format!(
-                    "{MARKER_TIMEOUT:?} after the commit of log index {index}, its marker is still missing on the disk"
+                    "{MARKER_TIMEOUT:?} after log index {index} was committed, the commit marker is still not on disk"
                 ));
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -236,8 +236,8 @@ fn commit_marker_survives_kill(dir: &Path) -> TestResult {
     })
 }
 
-/// Checks that the lease clock doesn't jump when a quorum returns (`docs/reliability.md`, rows 41 to 53). If a lease is
-/// renewed during the outage, lease time must not pass its deadline until a full TTL has elapsed.
+/// Checks that the lease clock doesn't jump when a quorum returns (`docs/reliability.md`, rows 41 to 53). A lease
+/// renewed during the outage must not expire until a full TTL has elapsed.
 fn lease_time_does_not_jump_after_pause(_dir: &Path) -> TestResult {
     let ms = Duration::from_millis;
     let mut checked = 0;
@@ -372,7 +372,7 @@ fn forward_for_another_term_is_rejected(dir: &Path) -> TestResult {
             None if leases > 0 => Err(format!(
                 "three GrantLease requests were rejected, but there are {leases} leases"
             )),
-            None => Ok("3 writes that were forwarded to other terms were rejected and not applied".to_owned()),
+            None => Ok("3 forwarded writes addressed to other terms were rejected and not applied".to_owned()),
         })
     })
 }
@@ -468,7 +468,7 @@ mod tests {
     /// Runs the tests without injected bugs. `faults injected-bugs` runs them with the bugs, too.
     #[test]
     fn directed_tests_pass_without_injected_bugs() {
-        // The omitted test has a counterpart in `tests/storage/failure.rs`.
+        // The skipped test has a counterpart in `tests/storage/failure.rs`.
         for (name, test) in ALL.iter().filter(|(name, _)| *name != NEEDS_COMMAND_LINE) {
             let dir = tempfile::tempdir().unwrap();
             match run_with_timeout(*test, dir.path()).unwrap() {

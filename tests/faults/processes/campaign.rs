@@ -380,7 +380,7 @@ fn check_history(kind: RunKind, history: &History, busy: bool, dir: &Path, findi
                 findings.recovery_time.as_secs_f64(),
                 RECOVERY_TIME_MAX.as_secs()
             );
-            findings.violation("whole-again-after-healing", description);
+            findings.violation("recovers-after-all-faults", description);
         }
     }
     if history.logs.is_empty() {

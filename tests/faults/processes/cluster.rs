@@ -23,7 +23,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{
     disk::Disks,
-    network::{End, Network, Pass},
+    network::{End, Mode, Network},
     server::{Launch, Server},
 };
 use crate::harness::processes::{Addresses, Node};
@@ -35,8 +35,8 @@ const PEER_PORT: u16 = 7500;
 const FIRST_PROXY_PORT: u16 = 8000;
 /// The node that may be unreachable while the cluster forms.
 pub(crate) const LATE_MEMBER: usize = 1;
-/// The delay on the link to the node that joins after the late member. It leaves time to disconnect the late member
-/// before bootstrap completes.
+/// The delay between the first node and the node that joins after [`LATE_MEMBER`]. It gives the harness time to
+/// disconnect the late member before bootstrap completes.
 const BOOTSTRAP_DELAY: Duration = Duration::from_millis(400);
 const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout of a status request.
@@ -163,13 +163,13 @@ impl Cluster {
         links.change(delayed_link, |flow| flow.delay = BOOTSTRAP_DELAY);
         self.wait_identity(LATE_MEMBER).await?;
         for (other, member) in &pairs {
-            links.change((*other, *member), |flow| flow.pass = Pass::Held);
+            links.change((*other, *member), |flow| flow.mode = Mode::Held);
         }
         // Once the next node has an identity, the late member's response has arrived, so its outgoing links can be
         // blocked too.
         self.wait_identity(next).await?;
         for (other, member) in &pairs {
-            links.change((*member, *other), |flow| flow.pass = Pass::Held);
+            links.change((*member, *other), |flow| flow.mode = Mode::Held);
         }
         links.change(delayed_link, |flow| flow.delay = Duration::ZERO);
         Ok(())
@@ -362,7 +362,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the state hashes of all nodes at one applied index, or the last error if there was no common index.
+    /// Returns the state hashes of all nodes at one applied index, or the last error if every attempt failed.
     ///
     /// The log must be growing. That is the case while any lease exists, because the leader keeps proposing tick
     /// entries.

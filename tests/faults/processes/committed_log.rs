@@ -11,7 +11,7 @@ use roster::{
 use crate::history::{Entry, NodeLog, Payload, hex};
 
 /// The checker name used to report a lost log entry.
-pub(crate) const LOST_ENTRY_CHECKER: &str = "log-is-whole";
+pub(crate) const LOST_ENTRY_CHECKER: &str = "log-is-complete";
 /// The maximum size of one read.
 const READ_BYTES_MAX: usize = 4 << 20;
 

@@ -168,8 +168,8 @@ impl Disk {
         fs::remove_file(&old)?;
         self.require_image()?.file = new;
         self.mount()?;
-        // The power cut may have undone the removal of the ballast, which would leave the disk full for good. Syncing
-        // the removal is no solution, because that would also make the node's unsynced changes durable.
+        // The power cut may have undone the removal of the ballast, which would leave the disk full forever. We can't
+        // sync the removal, because that would also make the node's unsynced changes durable.
         if was_filled { Ok(()) } else { self.empty() }
     }
 

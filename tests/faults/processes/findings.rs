@@ -8,7 +8,7 @@ use super::gaps::Gaps;
 use crate::history::{Answer, History};
 
 /// The checker name used for harness failures and inconclusive runs.
-pub(crate) const HARNESS: &str = "the-harness-works";
+pub(crate) const HARNESS: &str = "harness-failure";
 
 /// A violation.
 #[derive(Clone, Debug)]

@@ -42,9 +42,9 @@ impl GapCause {
             Self::LeaderKilled => "kill -9 of the leader",
             Self::FollowerKilled => "kill -9 of a follower",
             Self::LeaderPaused => "SIGSTOP of the leader",
-            Self::LeaderFrozen => "the leader's disk frozen",
-            Self::LeaderUnread => "the leader's log unread",
-            Self::LeaderCutOff => "the leader cut off",
+            Self::LeaderFrozen => "frozen leader disk",
+            Self::LeaderUnread => "blocked leader stderr",
+            Self::LeaderCutOff => "isolated leader",
             Self::Partition => "another partition",
             Self::Healing => "healing a partition",
         }
@@ -154,7 +154,7 @@ impl fmt::Display for Gaps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "longest time without an acknowledged call after each fault, in ms (median / worst):"
+            "longest gap between acknowledged calls per fault, in ms (median / max across faults):"
         )?;
         writeln!(f, "  {:<24} {:>6} {:>17} {:>17}", "fault", "count", "write", "renewal")?;
         for (cause, (writes, renewals)) in &self.rows {

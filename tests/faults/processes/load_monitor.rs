@@ -66,7 +66,7 @@ impl LoadMonitor {
         );
         let busy = late * 1_000 > sleeps * LATE_MAX_PER_MILLE;
         let max_delay_ms = self.stats.max_delay_ms.load(Ordering::Relaxed);
-        busy.then(|| format!("{late} of {sleeps} timers fired more than 40 ms late, the worst {max_delay_ms} ms"))
+        busy.then(|| format!("{late} of {sleeps} timers fired more than 40 ms late (max {max_delay_ms} ms)"))
     }
 }
 

@@ -9,11 +9,11 @@
 //! | `run_kind` | what happens to one cluster: a scenario, or random faults |
 //! | `scenarios`, `custom_scenarios/` | the scenario table; scenarios that need custom code |
 //! | `random` | random faults that overlap |
-//! | `test_run/` | one run, from starting a new cluster to collecting the evidence |
+//! | `test_run/` | one run, from starting a new cluster to collecting its history and logs |
 //! | `fault_kind/` | the faults that can be injected and reverted |
 //! | `server`, `cluster` | one node; three or five nodes with their disks and proxies |
 //! | `network/` | the proxies |
-//! | `disk` | a file system for each node that can be frozen, filled, or lose unsynced data |
+//! | `disk` | a file system for each node, which can be frozen, filled, or made to lose unsynced data |
 //! | `load_monitor` | detects whether the test machine is too busy to check time limits |
 //! | `injections` | checks whether a scenario injected all of its faults |
 //! | `committed_log` | reads the committed log of a stopped node |

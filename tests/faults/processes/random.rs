@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use super::{
     fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
-    network::Pass,
+    network::Mode,
     test_run::TestRun,
 };
 
-/// Flags that make nodes snapshot often but retain a whole round's worth of log entries.
+/// Flags that make nodes snapshot often but retain all log entries of a round.
 pub(crate) const FLAGS: &[&str] = &["--snapshot-after-bytes", "1000000", "--log-kept-entries", "90000"];
 /// The maximum number of simultaneous faults.
 const CONCURRENT_FAULTS_MAX: usize = 3;
@@ -119,7 +119,7 @@ fn choose(rng: &mut StdRng, nodes: usize) -> (FaultKind, u64) {
     let targets = choose_targets(rng, nodes);
     let single = if rng.random_bool(0.5) { Targets::Leader } else { Targets::Follower };
     let full = [Targets::Leader, Targets::Follower, Targets::Followers, Targets::All][rng.random_range(0..4)];
-    let pass = [Pass::Held, Pass::Dropped, Pass::Cut][rng.random_range(0..3)];
+    let mode = [Mode::Held, Mode::Dropped, Mode::Cut][rng.random_range(0..3)];
     let coin_flip = rng.random_bool(0.5);
     let interval_ms = rng.random_range(100..800);
     match rng.random_range(0..100) {
@@ -128,8 +128,8 @@ fn choose(rng: &mut StdRng, nodes: usize) -> (FaultKind, u64) {
         18..21 => (FaultKind::Stop(single), 1_500),
         21..31 => (FaultKind::Pause(targets), 6_000),
         31..33 => (FaultKind::Pause(Targets::All), 6_000),
-        33..47 => (FaultKind::Isolate { targets, pass, clients: rng.random_bool(0.3) }, 7_000),
-        47..55 => (FaultKind::OneWay { targets: single, outward: coin_flip, pass }, 7_000),
+        33..47 => (FaultKind::Isolate { targets, mode, clients: rng.random_bool(0.3) }, 7_000),
+        47..55 => (FaultKind::OneWay { targets: single, outward: coin_flip, mode }, 7_000),
         55..59 => (FaultKind::Bridge, 7_000),
         59..62 => (FaultKind::Ring, 7_000),
         62..64 => (FaultKind::Flap(single), 6_000),
@@ -160,7 +160,7 @@ fn choose_long(rng: &mut StdRng, nodes: usize) -> FaultKind {
         5 => Targets::WithLeader(minority),
         _ => Targets::Quorum,
     };
-    let pass = [Pass::Held, Pass::Dropped, Pass::Cut][rng.random_range(0..3)];
+    let mode = [Mode::Held, Mode::Dropped, Mode::Cut][rng.random_range(0..3)];
     match rng.random_range(0..10) {
         0..3 => FaultKind::Kill(targets),
         3..6 => FaultKind::Pause(targets),
@@ -171,7 +171,7 @@ fn choose_long(rng: &mut StdRng, nodes: usize) -> FaultKind {
             } else {
                 targets
             },
-            pass,
+            mode,
             clients: rng.random_bool(0.2),
         },
     }

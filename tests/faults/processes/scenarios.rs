@@ -9,7 +9,7 @@ use super::{
     custom_scenarios,
     fault_kind::{ActiveFault, FaultKind, InjectionResult, Targets},
     injections::FaultCounts,
-    network::Pass,
+    network::Mode,
     test_run::TestRun,
 };
 
@@ -144,8 +144,8 @@ impl Scenario {
         counts
     }
 
-    /// Returns how long traffic continues after the last fault. Step lists need enough time to show that the cluster
-    /// has recovered, whereas a [`CustomScript`] does its own checks.
+    /// Returns how long traffic continues after the last fault. A list of steps relies on this period to show that
+    /// the cluster has recovered, whereas a [`CustomScript`] does its own checks.
     pub(crate) fn cooldown(&self) -> Duration {
         match self.script {
             Script::Steps(_) => COOLDOWN,
@@ -237,12 +237,12 @@ const STEP_OVERHEAD: Duration = Duration::from_millis(700);
 /// Flags that make nodes log enough to fill a pipe quickly.
 pub(crate) const VERBOSE: &[&str] = &["--log", "h2=debug"];
 
-const fn isolate(targets: Targets, pass: Pass, clients: bool) -> FaultKind {
-    FaultKind::Isolate { targets, pass, clients }
+const fn isolate(targets: Targets, mode: Mode, clients: bool) -> FaultKind {
+    FaultKind::Isolate { targets, mode, clients }
 }
 
-const fn one_way(targets: Targets, outward: bool, pass: Pass) -> FaultKind {
-    FaultKind::OneWay { targets, outward, pass }
+const fn one_way(targets: Targets, outward: bool, mode: Mode) -> FaultKind {
+    FaultKind::OneWay { targets, outward, mode }
 }
 
 /// All scenarios.
@@ -281,42 +281,42 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
         Step(FaultKind::Pause(Targets::Quorum), 5_000, 3_000, 3),
     ]),
     Scenario::steps("isolate-leader", "isolate the leader from its peers, but not from clients", &[
-        Step(isolate(Targets::Leader, Pass::Held, false), 6_000, 2_500, 3),
+        Step(isolate(Targets::Leader, Mode::Held, false), 6_000, 2_500, 3),
     ]),
     Scenario::steps("isolate-leader-long", "isolate the leader for longer than the max_age of any watch", &[
-        Step(isolate(Targets::Leader, Pass::Held, false), 20_000, 3_000, 1),
+        Step(isolate(Targets::Leader, Mode::Held, false), 20_000, 3_000, 1),
     ]),
     Scenario::steps("isolate-leader-and-clients", "isolate the leader from its peers and from clients", &[
-        Step(isolate(Targets::Leader, Pass::Held, true), 5_000, 2_500, 2),
+        Step(isolate(Targets::Leader, Mode::Held, true), 5_000, 2_500, 2),
     ]),
     Scenario::steps("swallow-leader", "drop all traffic between the leader and its peers; connections stay open", &[
-        Step(isolate(Targets::Leader, Pass::Dropped, false), 5_000, 2_500, 3),
+        Step(isolate(Targets::Leader, Mode::Dropped, false), 5_000, 2_500, 3),
     ]),
     Scenario::steps("cut-leader", "reset the leader's connections to its peers, and refuse new ones", &[
-        Step(isolate(Targets::Leader, Pass::Cut, false), 5_000, 2_500, 3),
+        Step(isolate(Targets::Leader, Mode::Cut, false), 5_000, 2_500, 3),
     ]),
     Scenario::steps("isolate-follower", "isolate a follower, with and without its clients", &[
-        Step(isolate(Targets::Follower, Pass::Held, false), 5_000, 2_000, 2),
-        Step(isolate(Targets::Follower, Pass::Cut, true), 4_000, 2_000, 1),
+        Step(isolate(Targets::Follower, Mode::Held, false), 5_000, 2_000, 2),
+        Step(isolate(Targets::Follower, Mode::Cut, true), 4_000, 2_000, 1),
     ]),
     Scenario::steps("isolate-follower-long", "isolate a follower for longer than the max_age of any watch", &[
-        Step(isolate(Targets::Follower, Pass::Held, false), 20_000, 3_000, 1),
+        Step(isolate(Targets::Follower, Mode::Held, false), 20_000, 3_000, 1),
     ]),
-    Scenario::steps("split-five", "split five nodes into two and three, first with the leader among the two", &[
-        Step(isolate(Targets::WithLeader(2), Pass::Held, false), 6_000, 2_500, 2),
-        Step(isolate(Targets::Any(2), Pass::Cut, false), 4_000, 2_500, 1),
+    Scenario::steps("split-five", "split five nodes 2:3, first with the leader in the minority", &[
+        Step(isolate(Targets::WithLeader(2), Mode::Held, false), 6_000, 2_500, 2),
+        Step(isolate(Targets::Any(2), Mode::Cut, false), 4_000, 2_500, 1),
     ]).with_five_nodes(),
     Scenario::steps("leader-hears-nothing", "the leader's messages arrive, but it receives none from its peers", &[
-        Step(one_way(Targets::Leader, false, Pass::Held), 6_000, 2_500, 2),
-        Step(one_way(Targets::Leader, false, Pass::Dropped), 4_000, 2_500, 1),
+        Step(one_way(Targets::Leader, false, Mode::Held), 6_000, 2_500, 2),
+        Step(one_way(Targets::Leader, false, Mode::Dropped), 4_000, 2_500, 1),
     ]),
     Scenario::steps("leader-is-not-heard", "the leader receives all messages, but its own don't arrive", &[
-        Step(one_way(Targets::Leader, true, Pass::Held), 6_000, 2_500, 2),
-        Step(one_way(Targets::Leader, true, Pass::Dropped), 4_000, 2_500, 1),
+        Step(one_way(Targets::Leader, true, Mode::Held), 6_000, 2_500, 2),
+        Step(one_way(Targets::Leader, true, Mode::Dropped), 4_000, 2_500, 1),
     ]),
     Scenario::steps("follower-one-way", "a follower can only send to its peers, then only receive", &[
-        Step(one_way(Targets::Follower, false, Pass::Held), 5_000, 2_000, 1),
-        Step(one_way(Targets::Follower, true, Pass::Held), 5_000, 2_000, 1),
+        Step(one_way(Targets::Follower, false, Mode::Held), 5_000, 2_000, 1),
+        Step(one_way(Targets::Follower, true, Mode::Held), 5_000, 2_000, 1),
     ]),
     Scenario::steps("bridge", "two nodes can't reach each other, but both reach the third", &[
         Step(FaultKind::Bridge, 6_000, 2_000, 3),
@@ -382,14 +382,14 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario::steps("power-cut-all", "cut the power of all nodes at once", &[
         Step(FaultKind::PowerCut(Targets::All), 200, 3_000, 5),
     ]),
-    Scenario::steps("full-disk", "fill a follower's disk, the leader's, then all: no node may exit", &[
+    Scenario::steps("full-disk", "fill a follower's disk, then the leader's, then all disks: no node may exit", &[
         Step(FaultKind::Full { targets: Targets::Follower, leave_mib: 64 }, 3_000, 2_000, 1),
         Step(FaultKind::Full { targets: Targets::Leader, leave_mib: 64 }, 4_000, 2_000, 1),
         Step(FaultKind::Full { targets: Targets::Follower, leave_mib: 0 }, 5_000, 2_000, 1),
         Step(FaultKind::Full { targets: Targets::Leader, leave_mib: 0 }, 5_000, 2_000, 1),
         Step(FaultKind::Full { targets: Targets::All, leave_mib: 0 }, 5_000, 2_000, 1),
     ]),
-    Scenario::steps("full-disks", "fill the disks of all followers, then of all nodes; they have different sizes", &[
+    Scenario::steps("full-disks", "fill disks of different sizes, first on all followers, then on all nodes", &[
         Step(FaultKind::FillUp(Targets::Followers), 16_000, 3_000, 1), Step(FaultKind::FillUp(Targets::All), 16_000, 3_000, 1),
         Step(FaultKind::Full { targets: Targets::Followers, leave_mib: 64 }, 5_000, 3_000, 1),
         Step(FaultKind::Full { targets: Targets::All, leave_mib: 64 }, 5_000, 3_000, 1),

@@ -1,4 +1,4 @@
-//! Injects faults into one `roster server` process: its disk, clock, output and system calls.
+//! Runs one `roster server` process, and injects faults into its disk, clock, output and system calls.
 
 use std::{
     fs,

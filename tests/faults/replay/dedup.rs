@@ -9,8 +9,8 @@ use roster::{model::RequestId, registry::Settings};
 
 use super::Position;
 
-/// The retention of request ids, in lease time. It exceeds the 60 s that the API guarantees, because a retry that
-/// arrives in time may be queued before it is proposed.
+/// The retention period for request ids, in lease time. It exceeds the 60 s that the API guarantees, because a retry
+/// that arrives in time may be queued before it is proposed.
 const RETENTION: Duration = Duration::from_secs(65);
 
 /// The first attempts of recent requests.

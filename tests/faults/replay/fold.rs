@@ -1,4 +1,5 @@
-//! Applies the log to the registry, the naive model and the lease model, and derives the sequence of events.
+//! Applies the log to the registry and to two reference models (the naive model and the lease model), and derives the
+//! sequence of events.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -395,7 +396,7 @@ impl Replayer<'_> {
     }
 }
 
-/// Normalizes the `problem` in `InvalidField` rejections, because the naive model doesn't distinguish between problems.
+/// Normalizes the `problem` field of `InvalidField` rejections, because the naive model doesn't predict its value.
 fn normalize_field_problems(applied: &Applied) -> Applied {
     let mut applied = applied.clone();
     for reply in &mut applied.replies {

@@ -54,7 +54,7 @@ pub struct Matches<'h> {
     /// For each call, the index of the first attempt with the same request id, or its own index if it has no id.
     /// Because of deduplication, a write may have taken effect as early as its first attempt.
     pub first_attempts: Vec<usize>,
-    /// For each call, the last command with the same request id or contents; 0 = none.
+    /// For each call, the log position of the last command with the same request id or contents; 0 = none.
     pub last_commands: Vec<Position>,
 }
 

@@ -1,9 +1,10 @@
 //! Replays the committed log to establish the ground truth that client observations are checked against.
 //!
 //! [`join`] merges the nodes' logs into one, [`decode`] decodes its entries, and [`fold`] applies them to the registry
-//! itself, to the naive model and to a separate model of leases. All three must agree. The result is a sequence of
-//! [`Event`]s, each with its [`Position`], revision and changes, and the history of every record ([`Records`]) and
-//! every lease ([`Leases`]). [`matching`] assigns the commands of the log to calls, by request id or contents.
+//! itself, to a simple reference implementation (the *naive model*) and to a separate model of leases. All three must
+//! agree. The result is a sequence of [`Event`]s, each with a [`Position`], plus the history of every record
+//! ([`Records`]) and every lease ([`Leases`]). [`matching`] assigns the commands of the log to calls, by request id or
+//! contents.
 
 mod decode;
 mod dedup;
@@ -174,8 +175,8 @@ impl LogReplay {
         self.events.len()
     }
 
-    /// Returns the first position at which the registry has reached a revision, or `None` if it never did, or if the
-    /// revision is invalid.
+    /// Returns the first position at which the registry has reached `revision`, or `None` if `revision` is invalid or
+    /// was never reached.
     #[must_use]
     pub fn first_at(&self, revision: i64) -> Option<Position> {
         let at = usize::try_from(revision).ok()?;

@@ -18,8 +18,7 @@ use crate::{
 pub(super) fn dump(machines: &[Machine], recorder: &Recorder) {
     for machine in machines {
         let Some(running) = machine.running() else { continue };
-        // Stop at the applied index: later entries may be about to be replaced by a snapshot, even below the commit
-        // index.
+        // Stop at the applied index: a snapshot may still replace later entries, even those below the commit index.
         let applied = running.node.raft().status().applied_index;
         for (index, bytes) in machine.disk.archive(applied.0) {
             let record = match LogRecord::decode(bytes) {

@@ -37,7 +37,7 @@ use crate::overlapping::Overlapping;
 
 /// Writes that don't need an fsync are buffered until this many are queued.
 const UNSYNCED_WRITES_MAX: usize = 64;
-/// The longest a write that doesn't need an fsync, such as the commit marker, stays buffered.
+/// The maximum time to buffer a write that doesn't need an fsync, such as the commit marker.
 pub(super) const WRITE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// The maximum duration of a sync without faults, in microseconds.
 const SYNC_MAX_US: u64 = 2_500;

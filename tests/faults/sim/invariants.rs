@@ -22,7 +22,7 @@ pub(super) struct InvariantChecker {
     /// The digest of the committed entry at each log index.
     committed: BTreeMap<u64, u64>,
     nodes: Vec<NodeObservation>,
-    /// Each node's recent applied indexes with timestamps, covering the window that a `kill -9` may lose.
+    /// Each node's recent applied indexes with timestamps. They go back as far as a `kill -9` can lose writes.
     applied: Vec<VecDeque<(Duration, LogIndex)>>,
     /// The highest index that a node committed.
     pub(super) highest: u64,

@@ -14,8 +14,8 @@
 //! 1. In some runs, the cluster forms while one member is unreachable.
 //! 2. In the *safety phase*, random faults overlap.
 //! 3. In some runs, messages are then delayed without any other fault.
-//! 4. In some runs, a *long phase* follows with one fault that lasts long enough to check the guarantees for long
-//!    faults.
+//! 4. In some runs, a *long phase* follows with a single fault, which lasts long enough to check the guarantees that
+//!    apply to sustained faults.
 //! 5. In the *liveness phase*, at least a majority is healthy and must commit.
 //! 6. Finally everything is healed, the clients stop, and every node must answer a list of all instances.
 //!
@@ -379,7 +379,7 @@ fn options(plan: &Plan) -> traffic::Options {
     }
 }
 
-/// Waits until a healthy node applies a client command appended after this call began. Returns the elapsed time.
+/// Waits until a healthy node applies a client command appended after the wait began. Returns the elapsed time.
 fn wait_for_commit(world: &mut World, nemesis: &mut Nemesis, faulty: &[usize]) -> Result<Duration, String> {
     let (started_at, before) = (world.now(), world.last_index());
     loop {

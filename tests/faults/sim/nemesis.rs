@@ -295,8 +295,8 @@ impl Nemesis {
         self.note_restored_majority(world);
     }
 
-    /// If a majority is available again, splits each active fault that had lost it into a finished outage and a
-    /// remainder with `majority_left` set.
+    /// If a majority is available again, splits each active fault that had no majority: the outage ends now, and the
+    /// fault continues with `majority_left` set.
     pub(super) fn note_restored_majority(&mut self, world: &World) {
         if !world.majority_left() {
             return;

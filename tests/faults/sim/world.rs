@@ -85,7 +85,7 @@ impl World {
         );
         let initial_members: Vec<Member> = (1..=plan.nodes).map(member).collect();
         let kept_behind_snapshot = rng.random_range(5..200);
-        // Keep a short history, so that some resumed watches find it compacted.
+        // Keep a short history, so that some watches try to resume from a compacted revision.
         let hub_limits = HubLimits {
             history_changes: usize::try_from(kept_behind_snapshot).unwrap_or(usize::MAX),
             ..HubLimits::default()

@@ -144,8 +144,7 @@ impl ProgramOutput {
     }
 }
 
-/// Creates a command whose process receives `signal_if_orphaned` when the spawning thread, or this whole process,
-/// exits.
+/// Creates a command whose process receives `signal_if_orphaned` when the spawning thread or this process exits.
 #[must_use]
 pub fn command(program: &Path, signal_if_orphaned: Signal) -> Command {
     let path = std::env::var_os("PATH").unwrap_or_default();

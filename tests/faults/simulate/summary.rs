@@ -15,7 +15,7 @@ const REQUIRED_EVENTS: [(&str, &str); 9] = [
     ("unknown writes applied", "no write with an unknown outcome was applied"),
     (
         "unknown writes not applied",
-        "no write with an unknown outcome went unapplied",
+        "every write with an unknown outcome was applied",
     ),
     ("faults that hit the leader", "no fault hit a leader"),
     ("faults without a majority", "the majority was never lost"),

@@ -42,7 +42,7 @@ fn regression_seeds() -> Vec<Seed> {
 }
 
 #[test]
-fn kept_seeds_pass() {
+fn regression_seeds_pass() {
     let seeds = regression_seeds();
     let scratch = Scratch::new().unwrap();
     let summary = run(&campaign(seeds.clone(), 12, &scratch), |_| {});

@@ -54,7 +54,7 @@ async fn register_instances(session: &mut Session) -> Option<SharedLease> {
         })
         .collect();
     if session.rng.random_bool(0.5) {
-        // This instance may exist already, so the registration may take it over.
+        // Another client may already have registered this key. If so, the batch takes the instance over.
         keys.push(content::contended_key(&mut session.rng, &session.options));
     }
     let mut batch = session.batch(keys.clone(), incarnation, Hold::Lease(lease));

@@ -1,5 +1,5 @@
 //! A lease that outlives the run. While any lease exists, the leader proposes periodic tick entries, so the log
-//! advances even without client writes. This keeps state hash requests for a future index from hanging.
+//! advances even without client writes. Otherwise, a request for the state hash at a future index would hang.
 
 use tokio_util::sync::CancellationToken;
 

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn rejection_has_the_revision_of_its_state() {
+    fn rejection_carries_registry_revision() {
         let fenced = status(Reason::Fenced, Some(WriteOutcome::NotApplied), Some(7));
         let rejected = Answer::Rejected {
             revision: 7,

@@ -1,4 +1,4 @@
-//! An application that uses the client library: it registers an instance, watches, and looks up others.
+//! An application that uses the client library: it registers an instance, runs watches and looks up other instances.
 //!
 //! The library retries internally, so the test can't see individual attempts. Each Register is therefore recorded as
 //! one attempt with an unknown outcome, spanning the whole time the library might send it, plus one completed attempt
@@ -148,7 +148,7 @@ impl LibraryRegistration {
             .registers
             .iter_mut()
             .find(|(call, _)| mark_of(&call.request) == mark);
-        // An unknown mark comes from another client's update, so the response can't be matched to a Register.
+        // If no Register has this mark, another client has updated the record, so the response can't be matched.
         let Some((call, open)) = wanted else { return };
         session.begin_at(call, None, open.sent()).end(Answer::Done {
             revision: header.revision,

@@ -1,4 +1,4 @@
-//! A read-only client that sends linearizable and stale gets, lists and overviews to all nodes.
+//! A read-only client that sends linearizable and stale reads of every kind to all nodes.
 
 use std::time::Duration;
 
@@ -7,9 +7,10 @@ use rand::{Rng as _, seq::IndexedRandom as _};
 use super::{content, session::Session};
 use crate::history::{Answer, Overview, Reply, Request, Row};
 
-/// The fraction of reads that are overviews.
+/// The fraction of reads that request leases, services or namespaces rather than instances.
 const OVERVIEW_FRACTION: f64 = 0.2;
-/// The number of recently seen lease ids to keep for lookups. Some of the leases will have ended by then.
+/// The number of recently seen lease ids to keep for lookups. Some of these leases will have ended when they are looked
+/// up.
 const RECENT_LEASES_MAX: usize = 200;
 
 /// Runs the client until it is stopped.

@@ -1,4 +1,4 @@
-//! Sends reads, and combines all pages of a list or an overview into one response.
+//! Sends reads, and combines all pages of a list (of instances, leases, services or namespaces) into one response.
 
 use std::{future::Future, time::Duration};
 
@@ -15,16 +15,16 @@ use super::{
 };
 use crate::history::{Overview, Record, Reply, Request, Row};
 
-/// The maximum number of pages to fetch for a list.
+/// The maximum number of pages to fetch for a list of instances.
 const LIST_PAGES_MAX: usize = 10_000;
-/// The maximum number of pages to fetch for an overview. A run can have 100,000 leases, and checking a prefix is
-/// enough.
+/// The maximum number of pages to fetch for a list of leases, services or namespaces. A run can have 100,000 leases,
+/// and checking the first pages is enough.
 const OVERVIEW_PAGES_MAX: usize = 20;
 
 /// A page of a response.
 struct Page {
     header: Option<v1::Header>,
-    /// A row that every page repeats.
+    /// The row for the lease itself, which every page of a GetLease response repeats.
     head: Option<Row>,
     records: Vec<Record>,
     rows: Vec<Row>,
@@ -164,7 +164,7 @@ async fn list_page(
     ))
 }
 
-/// Requests one page of an overview.
+/// Requests one page of an [`Overview`] read.
 async fn overview(
     mut registry: RegistryClient<Channel>,
     mut leases: LeasesClient<Channel>,

@@ -56,7 +56,7 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Revisits an abandoned instance, and sometimes races its expiry with a renewal or a resent Register.
+/// Revisits an abandoned instance. Sometimes sends a renewal or a Register that races with the instance's expiry.
 async fn revisit_abandoned(session: &mut Session, mut instance: OwnedInstance) {
     match session.rng.random_range(0..4) {
         0 => {
@@ -191,7 +191,7 @@ async fn renew(session: &mut Session, instances: &mut Vec<OwnedInstance>) {
         match answer.as_ref().and_then(|answer| outcome(answer, instance.lease)) {
             Some(RenewOutcome::Renewed) => instance.due = now + instance.ttl / 3,
             Some(RenewOutcome::NotFound) => instance.lease = 0,
-            // An unconfirmed lease stays due and is retried. Instances without a known lease wait for another TTL.
+            // Retry an unconfirmed renewal by leaving it due. If the lease id is unknown, wait for another TTL.
             Some(RenewOutcome::Unconfirmed) | None if instance.lease != 0 => {}
             Some(RenewOutcome::Unconfirmed) | None => instance.due = now + instance.ttl,
         }

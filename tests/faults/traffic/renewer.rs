@@ -1,5 +1,5 @@
 //! A client that renews many leases on one pipelined stream. Some of the leases have an instance attached. The client
-//! abandons leases in groups so that they expire together, and races some of the expiries with a late renewal.
+//! abandons leases in groups so that they expire together, and renews some of them just as they expire.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -135,7 +135,8 @@ impl Session {
     }
 
     /// Creates a second session for the same client, with its own connections and RNG, e.g. to run a stream
-    /// concurrently. The fork must not create marks, because they would collide with the parent's.
+    /// concurrently. The fork must not generate [`Mark`]s (the tags that identify calls in the log), because they would
+    /// collide with the parent's.
     pub(super) fn fork(&mut self) -> Self {
         let mut rng = StdRng::seed_from_u64(self.rng.next_u64());
         let node_index = rng.random_range(0..self.links.len());

@@ -21,7 +21,7 @@ use crate::{
 
 /// Clients run for at least this long both before and after a node is killed.
 const RUN_MIN: Duration = Duration::from_secs(6);
-/// The timeout for all expected calls to occur. It is generous, to allow for busy machines.
+/// The maximum time to wait for all expected calls to occur. It is generous, to allow for busy machines.
 const OCCURRENCE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The requests and results that must occur.
 const EXPECTED_CALLS: [&str; 27] = [

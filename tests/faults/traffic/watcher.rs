@@ -1,4 +1,5 @@
-//! A client that runs one watch at a time, and either resumes it on another node or replaces it when the stream ends.
+//! A client that runs one watch at a time. When the stream ends, it resumes the watch on another node or starts a new
+//! one.
 
 use std::time::Duration;
 
@@ -115,7 +116,7 @@ pub(super) async fn run(mut session: Session) {
     }
 }
 
-/// Chooses a new watch. It starts with a snapshot, with the next change, after a list, or at an old position.
+/// Chooses a new watch. It starts from a snapshot, the current revision, a list's revision, or an old resume position.
 async fn new_watch(session: &mut Session, old_positions: &[i64]) -> WatchSpec {
     let mut spec = WatchSpec::random(session);
     match session.rng.random_range(0..10) {

@@ -1,7 +1,7 @@
 //! Fuzz targets for the state machine and for every parser of network, disk or user input.
 //!
-//! A target receives bytes, and reports whether it accepted them. It panics if it finds a bug. No input may make the
-//! tested code panic, and accepted input must pass the checks of the target. libFuzzer runs the targets with coverage
+//! A target receives bytes and reports whether it accepted them. It panics if it finds a bug. No input may make the
+//! code under test panic, and accepted input must pass the target's checks. libFuzzer runs the targets with coverage
 //! feedback (`scripts/fuzz`). The normal tests run them with their seeds, the stored corpus, and mutations of both
 //! (`main.rs`).
 //!

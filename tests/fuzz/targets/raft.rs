@@ -28,7 +28,7 @@ mod snapshot {
 }
 
 /// `src/config` expects the timings in `crate::raft`.
-#[allow(unreachable_pub, reason = "public like in src/raft")]
+#[allow(unreachable_pub, reason = "public, as in src/raft")]
 pub use timings::*;
 
 const DECODERS: &[fn(&[u8]) -> Verdict] = &[

@@ -57,7 +57,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let mut entry = entry();
     for step in 0..3 {
         entry.stamp = LeaseTime(LogIndex(step + 1).0 * 4_000_000_000);
-        // The last command revokes the lease that the others use. Before it, the state contains leases and instances.
+        // The last command revokes the lease that the others use. Omit it first, to keep leases and instances.
         let last = entry.requests.pop();
         registry.apply(&entry);
         bodies.push(body(registry.state().items()));

@@ -1,5 +1,5 @@
-//! Runs clusters of real `roster server` processes on free ports, and kills them when the test ends. A successful test
-//! still fails if a node has logged an unexpected warning or error.
+//! Runs clusters of real `roster server` processes on free ports, and kills them when the test ends. A test also fails
+//! if a node has logged an unexpected warning or error.
 
 use std::{
     path::{Path, PathBuf},
@@ -123,13 +123,13 @@ impl Drop for Cluster {
         for node in &self.nodes {
             let log = node.log();
             let lines = unexpected_lines(&log);
-            assert!(lines.is_empty(), "unexpected log lines of {}: {lines:#?}", node.name);
+            assert!(lines.is_empty(), "unexpected log lines from {}: {lines:#?}", node.name);
         }
     }
 }
 
-/// Returns the path of the `roster` binary. Cargo passes it only to integration tests. The tests of an example use
-/// `ROSTER_BIN`, or the binary in their own target directory.
+/// Returns the path of the `roster` binary. Cargo provides it only to integration tests, so tests in examples use
+/// `ROSTER_BIN` or the binary in their own target directory.
 fn binary() -> PathBuf {
     let from_cargo = option_env!("CARGO_BIN_EXE_roster").map(Into::into);
     if let Some(path) = from_cargo.or_else(|| std::env::var_os("ROSTER_BIN")) {
@@ -219,7 +219,7 @@ impl Node {
         .await;
         assert!(
             response.is_some(),
-            "{} is not ready within {TIMEOUT:?}\n{}",
+            "{} wasn't ready within {TIMEOUT:?}\n{}",
             self.name,
             self.log()
         );

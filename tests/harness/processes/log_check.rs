@@ -9,7 +9,7 @@ const EXPECTED: [(&str, &str); 4] = [
     ),
     (
         "rejected invalid append",
-        "a test sends invalid messages in a node's name",
+        "a test impersonates a node and sends invalid messages",
     ),
     ("file descriptor limit is low", "a test starts nodes with a low limit"),
     ("client limit reached", "a test opens too many connections"),

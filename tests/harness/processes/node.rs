@@ -152,7 +152,7 @@ impl Node {
             .map_or(0, |open| open.count() as u64)
     }
 
-    /// Returns the resident memory in kB.
+    /// Returns the resident memory in KiB.
     pub(crate) fn resident_kb(&self) -> u64 {
         self.child.as_ref().map_or(0, |child| resident_kib(child.id()))
     }

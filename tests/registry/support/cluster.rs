@@ -42,7 +42,7 @@ struct InFlight {
 pub struct Renewed {
     pub sent: Duration,
     pub ttl: Ttl,
-    /// The time without a leader or a quorum, or with a paused leader.
+    /// The total time spent without a leader, without a quorum, or with a paused leader.
     pub unavailable: Duration,
     pub leader_changes: u32,
 }
@@ -56,12 +56,12 @@ pub struct Expiry {
 
 impl Expiry {
     /// Returns the upper bound on the time between the last renewal and expiry.
-    pub fn allowed(&self) -> Duration {
+    pub fn max_delay(&self) -> Duration {
         let changes = Duration::from_millis(250) * self.renewed.leader_changes;
         self.renewed.ttl.as_duration() + Duration::from_secs(1) + self.renewed.unavailable + changes
     }
 
-    pub fn took(&self) -> Duration {
+    pub fn delay(&self) -> Duration {
         self.at - self.renewed.sent
     }
 }
@@ -93,7 +93,7 @@ pub fn seconds(time: Duration) -> String {
     format!("{:.3} s", time.as_secs_f64())
 }
 
-pub fn lease_seconds(time: LeaseTime) -> String {
+pub fn format_lease_time(time: LeaseTime) -> String {
     seconds(Duration::from_nanos(time.0))
 }
 
@@ -126,8 +126,8 @@ impl Cluster {
         self.events.push(format!("{} {what}", seconds(self.now)));
     }
 
-    /// Makes a node the leader of a new term. It commits the entries in flight together with the blank entry of the
-    /// term, and then starts its lease clock.
+    /// Elects a leader for a new term. The leader commits the in-flight entries together with its own blank entry,
+    /// and then starts its lease clock.
     pub fn elect(&mut self, name: &str) {
         let inherited = self.in_flight.len();
         while let Some(entry) = self.in_flight.pop_front() {
@@ -152,7 +152,7 @@ impl Cluster {
         };
         self.add_event(&format!(
             "{name} leads{committed}; its lease clock begins at {}",
-            lease_seconds(base)
+            format_lease_time(base)
         ));
     }
 
@@ -301,7 +301,7 @@ impl Cluster {
             let waited = seconds(now - first);
             self.add_event(&format!(
                 "a renewal waited {waited} to be batched; stamped {}",
-                lease_seconds(stamp)
+                format_lease_time(stamp)
             ));
         }
         self.in_flight.push_back(InFlight {
@@ -377,7 +377,7 @@ impl Cluster {
                     .reason
                     .map_or_else(String::new, |reason| format!("{reason:?}").to_lowercase());
                 let (key, revision) = (change.key().to_string(), change.revision);
-                let clock = lease_seconds(self.registry.state().clock());
+                let clock = format_lease_time(self.registry.state().clock());
                 self.add_event(&format!(
                     "{key} is removed: {reason}, revision {revision}, lease time {clock}"
                 ));
@@ -389,10 +389,10 @@ impl Cluster {
             let renewed = self.renewed[&lease.expect("only an instance with a lease expires")];
             let gone = Expiry { at: self.now, renewed };
             assert!(
-                gone.took() >= renewed.ttl.as_duration(),
+                gone.delay() >= renewed.ttl.as_duration(),
                 "{} expired {} after a renewal was sent",
                 change.key(),
-                seconds(gone.took())
+                seconds(gone.delay())
             );
             self.gone.insert(change.key().clone(), gone);
         }

@@ -372,7 +372,7 @@ impl NaiveModel {
         LeaseId(self.next_id - 1)
     }
 
-    /// Writes a record with the next revision. The caller increments the revision, unless nothing has changed.
+    /// Writes a record at the next revision. The caller increments the revision if the record has changed.
     fn upsert(&mut self, spec: &InstanceSpec, target: &TargetLease) -> (Arc<Instance>, RegisterEffect) {
         let lease = match *target {
             TargetLease::Permanent => None,

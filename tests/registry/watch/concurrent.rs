@@ -1,4 +1,4 @@
-//! Tests with many watchers on many threads while a registry publishes.
+//! Runs many watchers on many threads while a registry publishes changes.
 
 use std::{
     sync::{
@@ -191,7 +191,7 @@ fn two_service_batch(n: usize) -> Command {
     )
 }
 
-/// Opens many watches of `a` that never read.
+/// Opens many watches on service `a`. They are never read.
 fn open_watches(world: &World) -> Vec<roster::watch::Watch> {
     (0..300)
         .map(|_| world.hub.watch(services(&["a"]), Start::Now).unwrap())

@@ -230,7 +230,7 @@ fn slow_watcher_receives_coalesced_step() {
 }
 
 #[test]
-fn slow_watcher_without_difference_receives_nothing() {
+fn slow_watcher_receives_nothing_if_changes_cancel_out() {
     let mut world = with_instances(tight(100, 1), 2);
     let mut watcher = world.open(in_zone(all(), "z1"), Start::Snapshot).unwrap();
     watcher.drain();
@@ -244,7 +244,7 @@ fn slow_watcher_without_difference_receives_nothing() {
 }
 
 #[test]
-fn watcher_slower_than_history_is_reset() {
+fn watcher_behind_compacted_history_is_reset() {
     let mut world = with_instances(tight(3, 2), 2);
     let mut watcher = world.open(all(), Start::Snapshot).unwrap();
     assert_eq!(watcher.drain(), [Outcome::Snapshot(None)]);
@@ -333,7 +333,7 @@ fn queued_changes_precede_installed_snapshot() {
     assert_eq!(
         watcher.watch_position(),
         Revision(3),
-        "the snapshot led from revision 3 to 5"
+        "the step from revision 3 to 5 hasn't been delivered"
     );
     assert_eq!(watcher.drain(), [step(5), step(6)]);
 }

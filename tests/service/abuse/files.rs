@@ -68,7 +68,7 @@ async fn client_flood_leaves_enough_files_for_node() {
     {
         assert!(
             Instant::now() < deadline,
-            "the node accepts no new client\n{}",
+            "the node doesn't accept new clients\n{}",
             cluster.logs()
         );
     }

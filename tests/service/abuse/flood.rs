@@ -102,7 +102,7 @@ async fn rapid_resets(target: Target) {
     let closed = join_all((0..CONNECTIONS).map(|_| run_client())).await;
     assert!(
         !closed.contains(&0),
-        "the node never closed a flood of resets: {closed:?}"
+        "the node never closed a connection during the flood of resets: {closed:?}"
     );
 }
 
@@ -116,7 +116,7 @@ async fn continuations(target: Target) {
     let closed = join_all([empty().boxed(), full().boxed(), empty().boxed(), full().boxed()]).await;
     assert!(
         !closed.contains(&0),
-        "the node never closed a flood of continuations: {closed:?}"
+        "the node never closed a connection during the flood of continuations: {closed:?}"
     );
 }
 
@@ -145,7 +145,7 @@ async fn giant_headers(target: Target) {
             let Ok(mut wire) = RawConnection::open_http2(target.address).await else {
                 return;
             };
-            // A header of 1 MiB, and 16,000 headers that take one byte each, because they are in the static table.
+            // One 1 MiB header, and 16,000 one-byte references to HPACK's static table.
             let giant = call(target.method(), &[("x-giant", &"g".repeat(1 << 20))]);
             let many = [call(target.method(), &[]), vec![0x90; 16_000]].concat();
             for (stream, block) in [(1, giant), (3, many)] {

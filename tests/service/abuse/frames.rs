@@ -76,7 +76,7 @@ pub(crate) fn window_update(stream: u32, bytes: u32) -> Vec<u8> {
     frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes())
 }
 
-/// Returns a gRPC message with its header.
+/// Returns a gRPC message with its five-byte prefix.
 pub(crate) fn message(bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).expect("the message is short").to_be_bytes();
     [&[0], length.as_slice(), bytes].concat()
@@ -199,7 +199,7 @@ impl RawConnection {
         let mut head = [0; HEADER_BYTES];
         self.read.read_exact(&mut head).await.ok()?;
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
-        let mut payload = vec![0; usize::try_from(length).expect("a frame has at most 24 bits of length")];
+        let mut payload = vec![0; usize::try_from(length).expect("a frame length has 24 bits")];
         self.read.read_exact(&mut payload).await.ok()?;
         Some((head[3], head[4], payload))
     }

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::support::list_all;
 
-/// The node must close a connection with incomplete headers within this time, because a client can't acknowledge pings
-/// in the middle of a header block.
+/// The node must close a connection with incomplete headers within this time. Its ping times out, because a client
+/// can't acknowledge pings in the middle of a header block.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) const ABUSES: &[Abuse] = &[
@@ -36,7 +36,7 @@ pub(super) const ABUSES: &[Abuse] = &[
         run: |target| slow_messages(target).boxed(),
     },
     Abuse {
-        name: "unread responses behind closed, shrunk and slowly opened windows",
+        name: "responses stalled by zero or tiny flow-control windows",
         ports: CLIENT,
         max_growth_mib: 192,
         run: |target| closed_windows(target).boxed(),

@@ -155,8 +155,8 @@ fn dynamic(descriptor: &MessageDescriptor, message: &impl Message) -> DynamicMes
     DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice()).expect("the wire format is the same")
 }
 
-/// Returns a valid request for a method. It sets all fields that depend on each other, so that a variant has only one
-/// invalid field.
+/// Returns a valid request for a method. All interdependent fields are set, so that mutating one field leaves the
+/// others valid.
 fn valid_request(method: &MethodDescriptor) -> DynamicMessage {
     let input = method.input();
     match method.name() {

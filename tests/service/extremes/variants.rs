@@ -249,22 +249,22 @@ fn whole_message_variants(base: &[u8]) -> Vec<Variant> {
         readable,
     };
     vec![
-        whole("an unknown number", &number, true),
-        whole("an unknown string", &text, true),
+        whole("an unknown varint field", &number, true),
+        whole("an unknown string field", &text, true),
         whole("100,000 unknown fields", &number.repeat(100_000), true),
         whole("unknown groups, 20 deep", &groups(20), true),
         whole("unknown groups, 10,000 deep", &groups(10_000), false),
         whole("a group that never ends", &groups(1)[..3], false),
         whole("a length beyond the end", &[0xfa, 0xe1, 0x09, 0x7f], false),
         whole(
-            "the longest length",
+            "the largest length prefix",
             &[
                 0xfa, 0xe1, 0x09, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01,
             ],
             false,
         ),
         whole(
-            "a number that never ends",
+            "an unterminated varint",
             &[
                 0xf8, 0xe1, 0x09, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff,
             ],

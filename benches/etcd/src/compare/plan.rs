@@ -16,7 +16,7 @@ pub(super) struct Row {
 pub(super) enum Baseline {
     /// The same workload on etcd.
     Etcd,
-    /// The result of another workload on etcd, because etcd has no equivalent.
+    /// The result of another workload on etcd, for a workload that etcd doesn't support.
     EtcdOf(&'static str),
     /// The result of another workload on Roster.
     RosterOf(&'static str),
@@ -167,14 +167,14 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         id: "keepalive-follower",
-        description: "keep-alive at followers, the same",
+        description: "keep-alive at followers, same load",
         arguments: &["keepalive", "--to", "follower"],
         baseline: Baseline::Etcd,
         metrics: &[rate(Target::MinRatio(5.0)), p99(Target::None), cpu(Target::None)],
     },
     Row {
         id: "keepalive-all",
-        description: "keep-alive over all nodes, the same",
+        description: "keep-alive at all nodes, same load",
         arguments: &["keepalive", "--to", "all"],
         baseline: Baseline::Etcd,
         metrics: &[rate(Target::MinRatio(2.0)), p99(Target::None), cpu(Target::None)],
@@ -255,7 +255,7 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         id: "failover",
-        description: "the leader is killed: longest time without an acknowledgement, median of 5",
+        description: "longest gap between acknowledgements when the leader is killed, median of 5 kills",
         arguments: &["failover", "--rounds", "5"],
         baseline: Baseline::Etcd,
         metrics: &[
@@ -265,25 +265,25 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         id: "expiry-1000",
-        description: "1,000 leases expire at the same time: how late",
+        description: "1,000 leases expire at the same time: expiry delay",
         arguments: &["expiry", "--leases", "1000"],
         baseline: Baseline::Etcd,
         metrics: &[p99(THIRD)],
     },
     Row {
         id: "expiry-10000",
-        description: "10,000 leases expire at the same time: the last one, and other clients' renewals",
+        description: "10,000 leases expire at the same time, while other clients renew theirs",
         arguments: &["expiry", "--leases", "10000", "--ttl", "20s", "--within", "5m"],
         baseline: Baseline::Etcd,
         metrics: &[
             metric(
-                "last expired after",
+                "delay of the last expiry",
                 Unit::Micros,
                 "/last_gone_after_us",
                 Target::AbsoluteMax(1e6),
             ),
             metric(
-                "renewals before, p99",
+                "renewals before expiry, p99",
                 Unit::Micros,
                 "/renew_before/p99_us",
                 Target::None,
@@ -303,13 +303,13 @@ pub(super) const ROWS: &[Row] = &[
         baseline: Baseline::Nothing,
         metrics: &[
             metric(
-                "last expired after",
+                "delay of the last expiry",
                 Unit::Micros,
                 "/last_gone_after_us",
                 Target::AbsoluteMax(5e6),
             ),
             metric(
-                "renewals before, p99",
+                "renewals before expiry, p99",
                 Unit::Micros,
                 "/renew_before/p99_us",
                 Target::None,
@@ -351,7 +351,7 @@ pub(super) const ROWS: &[Row] = &[
     },
     Row {
         id: "watch-cost",
-        description: "16 writers with 1,000 watchers, compared with none",
+        description: "16 writers with 1,000 watchers, compared with no watchers",
         arguments: &[
             "watch",
             "--watchers",

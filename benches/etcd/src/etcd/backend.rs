@@ -53,7 +53,7 @@ impl Backend for Etcd {
 
     async fn member(&self, endpoint: &Endpoint) -> Result<Member, Failure> {
         let status = with_timeout(TIMEOUT, connect(endpoint).await?.client.status()).await;
-        let status = status.map_err(|error| error.failure("read the status"))?;
+        let status = status.map_err(|error| error.failure("read the node status"))?;
         Ok(Member {
             endpoint: endpoint.clone(),
             name: endpoint.to_string(),

@@ -1,6 +1,6 @@
 //! The keys and values in etcd. The values have the same fields as the records in `roster bench`.
 
-/// Returns the prefix of a service's keys. It ends with `/`, so that it never matches the keys of another service.
+/// Returns the prefix of a service's keys. The trailing `/` keeps it from matching another service's keys.
 pub(super) fn service(name: &str) -> String {
     format!("/registry/default/{name}/")
 }

@@ -315,8 +315,8 @@ fn list_request(index: usize, stale: bool) -> v1::ListRequest {
     }
 }
 
-/// Returns true if the change expires an instance that is being kept alive. Instances left behind by `roster bench` are
-/// expected to expire and are ignored.
+/// Returns true if the change is the expiry of an instance that is being kept alive. Instances left behind by
+/// `roster bench` are expected to expire and are ignored.
 fn is_false_expiry(change: &v1::Change) -> bool {
     let is_kept_alive = |key: &v1::InstanceKey| key.service.starts_with(SERVICE_PREFIX);
     change.reason() == v1::change::Reason::Expired && change.removed.as_ref().is_some_and(is_kept_alive)
@@ -331,7 +331,7 @@ fn id_and_revision(instance: &v1::Instance) -> (String, i64) {
 }
 
 /// Registers the instances of `services`, with `per_lease` instances per lease. Leases are added to `lease_shards`
-/// immediately, so that the renewal tasks keep it alive during the fill.
+/// immediately, so that the renewal tasks keep them alive during the fill.
 pub(super) async fn fill(
     client: &Client,
     services: std::ops::Range<usize>,

@@ -48,8 +48,7 @@ const LISTERS: usize = 16;
 const WATCHERS: usize = 100;
 /// The interval between calls for each writer and lister.
 const CALL_INTERVAL: Duration = Duration::from_millis(80);
-/// Retains fewer log entries after a snapshot than the default, so that the killed follower can't catch up from the
-/// log.
+/// Keeps fewer log entries than the default, so that the killed follower can only catch up from a snapshot.
 const LOG_RETENTION_FLAG: &str = "--log-kept-entries=5000";
 /// The delay between starting the load and killing the follower.
 const KILL_DELAY: Duration = Duration::from_secs(20);
@@ -57,8 +56,8 @@ const KILL_DELAY: Duration = Duration::from_secs(20);
 const LEFTOVER_EXPIRY_WAIT: Duration = Duration::from_secs(75);
 /// The interval for polling the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// State hashes are requested this many entries ahead of the first node's applied index. The margin gives the request
-/// time to reach every node before the node applies that entry.
+/// The nodes hash their state at the first node's applied index plus this margin, so that the request reaches every
+/// node before the node applies that index.
 const HASH_INDEX_MARGIN: i64 = 30;
 /// The maximum time to wait for the nodes to converge.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -259,7 +259,7 @@ pub(super) fn print(result: &Value) {
     );
     for snapshot in result["snapshots"].as_array().into_iter().flatten() {
         println!(
-            "a snapshot of node {} took {}",
+            "a snapshot on node {} took {}",
             snapshot["node"],
             time(snapshot["took_us"].as_u64().unwrap_or_default())
         );
@@ -267,7 +267,7 @@ pub(super) fn print(result: &Value) {
     if let Some(follower) = result["follower"].as_object() {
         let format_field = |field: &str| time(follower[field].as_u64().unwrap_or_default());
         println!(
-            "a follower was down for {} and caught up in {}; with a snapshot: {}",
+            "a follower was down for {} and caught up in {} (from a snapshot: {})",
             format_field("away_us"),
             format_field("caught_up_after_us"),
             follower["by_snapshot"]

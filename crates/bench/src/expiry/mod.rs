@@ -30,7 +30,7 @@ use crate::{
 
 /// The number of concurrent registrations during setup.
 const CONCURRENT_REGISTRATIONS: usize = 128;
-/// The shortest TTL that leaves time to measure a baseline for the background clients before the leases expire.
+/// The minimum TTL. It leaves time to measure the background clients' baseline before the leases expire.
 const TTL_MIN: Duration = Duration::from_secs(2);
 /// Extra TTL for the background clients' leases. It must cover the time needed to register all instances.
 const BACKGROUND_TTL_MARGIN: Duration = Duration::from_secs(60 * 60);
@@ -264,7 +264,7 @@ impl ExpiryBench {
             format!("the last lease expired {} after the last deadline", time(us))
         });
         let counts = format!(
-            "expired early {}, not expired {missing_count}; resets {}",
+            "leases expired early: {}, leases not expired: {missing_count}, watch resets: {}",
             removals.early_count, removals.resets
         );
         report.metrics = vec![
@@ -278,7 +278,7 @@ impl ExpiryBench {
         } else if missing_count > 0 && !interrupted {
             let within = format_duration(self.within);
             report.violation = Some(format!(
-                "{missing_count} leases had not expired {within} after their deadline"
+                "{missing_count} leases did not expire within {within} of their deadline"
             ));
         }
         report

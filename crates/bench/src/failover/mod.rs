@@ -223,7 +223,7 @@ fn metrics(rounds: &[Round]) -> Vec<Metric> {
         let (median, longest) = (gaps.get(gaps.len() / 2).copied(), gaps.last().copied());
         let line = match (median, longest) {
             (Some(median), Some(longest)) => format!(
-                "longest time without an acknowledged {operation}: median {}, longest {} ({} rounds)",
+                "longest gap between acknowledged {operation}s in a round: median {}, max {} ({} rounds)",
                 time(median),
                 time(longest),
                 gaps.len()
@@ -320,7 +320,7 @@ mod tests {
         assert!(
             metrics
                 .iter()
-                .any(|metric| metric.line.contains("write: median 600 ms, longest 700 ms (3 rounds)"))
+                .any(|metric| metric.line.contains("a round: median 600 ms, max 700 ms (3 rounds)"))
         );
     }
 

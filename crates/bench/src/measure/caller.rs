@@ -1,4 +1,4 @@
-//! Runs clients that make one call at a time: each sends its next call when the previous one completes.
+//! Runs closed-loop clients: each sends its next call when the previous one completes.
 
 use std::{
     future::Future,

@@ -145,7 +145,7 @@ impl Deliveries {
     /// Classifies skipped changes as coalesced or lost. Call this after a message whose `more` flag is false.
     pub fn finish_step(&mut self) {
         for gap in self.gaps.drain(..) {
-            // Writes from this sequence number on have not been overwritten, so they can't have been coalesced.
+            // No write at or after this sequence number has been overwritten, so none can have been coalesced.
             let oldest_live_seq = self.next[gap.writer].saturating_sub(self.records_per_writer);
             let lost = gap.to - oldest_live_seq.clamp(gap.from, gap.to);
             self.anomalies.lost += lost;
@@ -259,10 +259,10 @@ mod tests {
     #[test]
     fn overwritten_changes_count_as_coalesced() {
         let mut deliveries = Deliveries::new(1, 10);
-        // Writes 0 to 14 are delivered together. Writes 0 to 4 were overwritten.
+        // One delivery covers writes 0 to 14. It omits 0 to 4, which were overwritten.
         deliver(&mut deliveries, 5..15);
         assert_eq!(deliveries.anomalies, anomalies(0, 0, 5, 0));
-        // Writes 15 to 39 are delivered together. Write 35 is missing although it was not overwritten.
+        // One delivery covers writes 15 to 39. It omits 15 to 29, which were overwritten, and 35, which was not.
         deliver(&mut deliveries, (30..40).filter(|&seq| seq != 35));
         assert_eq!(deliveries.anomalies, anomalies(1, 0, 20, 0));
     }

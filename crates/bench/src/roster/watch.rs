@@ -92,9 +92,7 @@ pub(super) async fn open_expiry(
     let mut messages = client.watch(request).await.map_err(to_failure)?.into_inner();
     let first = messages.message().await.map_err(to_failure)?;
     if first.is_none_or(|message| !message.changes.is_empty()) {
-        return Err(Failure::Failed(
-            "instances expired before their last renewal: increase --ttl".into(),
-        ));
+        return Err(Failure::Failed("instances expired during setup: increase --ttl".into()));
     }
     let messages = messages.map(|message| {
         let WatchMessage {

@@ -206,7 +206,7 @@ impl WatchBench {
         let mut report = bench.report("watch", parameters, results.run_info, stats("deliver", deliveries));
         report.others.push(writes);
         let line = format!(
-            "lost {}, duplicated {}; coalesced {}, resets {}, watches canceled by a node {canceled_watches}",
+            "changes lost: {}, duplicated: {}, coalesced: {}; watch resets: {}, watches canceled: {canceled_watches}",
             anomalies.lost, anomalies.duplicated, anomalies.coalesced, anomalies.resets
         );
         report.metrics = vec![

@@ -1,4 +1,4 @@
-//! Reads a stream that multiplexes many watches, from before the first write until all writes have been delivered.
+//! Reads a stream that multiplexes many watches, until every write has been delivered.
 
 use std::{
     sync::Arc,

@@ -1,4 +1,4 @@
-//! Tests that the checkers accept generated histories, and reject them after a mutation introduces a violation.
+//! Tests that the checkers accept generated histories, and reject them once they are mutated to violate an invariant.
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 
@@ -432,7 +432,8 @@ fn is_done_write(call: &Call) -> bool {
     matches!(call.request, Request::Register { .. }) && matches!(call.answer, Answer::Done { .. })
 }
 
-/// Detaches all commands marked `lost` from their call, by changing the mark and clearing the request ids.
+/// Changes the mark of every logged Register whose mark equals `lost`, and clears the request ids of its entry, so that
+/// the checkers can no longer match the Register to its call.
 fn replace_mark(history: &mut History, lost: &str) {
     for record in &mut history.logs {
         if let Payload::Entry(Entry {

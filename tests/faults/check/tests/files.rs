@@ -1,5 +1,5 @@
 //! Tests each checker with two histories. Every checker accepts `NAME.good.jsonl`. `NAME.bad.jsonl` differs in one
-//! detail, and only the checker of that name rejects it.
+//! detail, and only the checker `NAME` rejects it.
 //!
 //! I5 is the exception: it cross-checks I1 to I4, so any history that fails I5 also fails one of those.
 
@@ -36,7 +36,7 @@ fn every_good_history_is_accepted() {
 }
 
 #[test]
-fn only_its_checker_rejects_a_bad_history() {
+fn bad_history_fails_only_the_matching_checker() {
     for name in CHECKERS {
         let (rejected, report) = rejected_by(name, "bad");
         let expected: &[&str] = if name == "I5" { &["I4a", "I5"] } else { &[name] };
@@ -45,7 +45,7 @@ fn only_its_checker_rejects_a_bad_history() {
 }
 
 #[test]
-fn every_checker_checks_its_two_histories() {
+fn every_checker_has_nonvacuous_good_and_bad_histories() {
     let actual: BTreeSet<String> = std::fs::read_dir(directory())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())

@@ -1,5 +1,5 @@
-//! Generates correct histories, with the naive model acting as the cluster. The histories include concurrent calls,
-//! lost responses, retries and watches.
+//! Generates correct histories, with the naive model (a simple reference implementation of the registry) acting as the
+//! cluster. The histories include concurrent calls, lost responses, retries and watches.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -282,7 +282,7 @@ impl Generator {
                 mark,
                 expected: self.rng.random_bool(0.3).then_some(self.revision),
             },
-            // Each incarnation is deregistered by one call.
+            // Deregister each incarnation at most once, so that the call can be identified in the log.
             11 => {
                 let latest = self.incarnations.entry(key).or_insert(1);
                 *latest += 1;

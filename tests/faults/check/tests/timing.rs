@@ -72,7 +72,7 @@ fn renewals_have_a_shorter_time_limit() {
 }
 
 #[test]
-fn lost_field_is_reported() {
+fn dropped_request_field_is_reported() {
     let mut history = generate(4, TURNS);
     let is_first_attempt = |call: &&mut crate::history::Call| {
         is_register(&call.request) && call.attempt == 0 && matches!(call.answer, Answer::Done { .. })
@@ -156,7 +156,7 @@ fn watch_on_isolated_node_must_end_in_time() {
 }
 
 #[test]
-fn view_above_max_age_is_reported() {
+fn view_older_than_max_age_is_reported() {
     let mut history = quiet_watch(2 * S, 3 * S);
     let stream = history.watches.last_mut().unwrap();
     stream.steps[0].age_ns = Some(9 * S);
@@ -169,7 +169,7 @@ fn view_above_max_age_is_reported() {
     assert_eq!(rejecting_checkers(&history), ["W11"]);
 }
 
-/// Returns a status sample of `n1` after a number of restarts. Its applied index is beyond the log, so no other check
+/// Returns a status sample of `n1` after `life` restarts. Its applied index is beyond the end of the log, so only R1
 /// applies.
 fn sample(sent: RunNanos, life: u32, revision_offset: i64) -> Sample {
     Sample {
@@ -236,7 +236,7 @@ fn second_of_two_kills_is_checked() {
     }
 }
 
-/// A Register with a 1 s TTL that succeeds on a retry at 0.9 s, and a list at 1.5 s that is missing the instance.
+/// A history in which a Register with a 1 s TTL succeeds on a retry at 0.9 s, and a list at 1.5 s lacks the instance.
 const RETRIED_REGISTER: &str = r#"
 {"run":{"harness":"test","seed":1,"nodes":3,"replay":"none"}}
 {"call":{"id":1,"client":1,"sent":0,"ended":100000000,"request":{"register":{"key":"default/web/a","incarnation":1,"hold":{"own":{"ttl_ms":1000}},"mark":"a1"}},"answer":{"unknown":{"reason":"DEADLINE"}},"node":"n1","request_id":"r1"}}

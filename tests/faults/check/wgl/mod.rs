@@ -48,7 +48,7 @@ pub(super) fn check(input: &CheckInput<'_>, findings: &mut Findings<'_>) {
     for window in calls.chunks(input.options.wgl_window.max(1)) {
         findings.count_checked("I5", window.len());
         let (from, to) = (window[0].hint, window[window.len() - 1].hint);
-        let subject = format!("the whole-state window at log positions {from} to {to}");
+        let subject = format!("the history of all keys from log position {from} to {to}");
         if !check_linearizable(input, &subject, &state, window, deadline, findings) {
             return;
         }
@@ -69,7 +69,7 @@ fn check_linearizable(
         Verdict::Linearizable => true,
         Verdict::NotLinearizable { placed, stuck } => {
             let description = Description::new(format!(
-                "{subject} is not linearizable: after {placed} of {} calls, none of these can follow",
+                "{subject} is not linearizable: ordered {placed} of {} calls, but no call below can come next",
                 calls.len()
             ));
             findings.add_violation("I5", add_stuck_calls(input, description, calls, &stuck));

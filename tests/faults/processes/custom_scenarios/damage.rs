@@ -12,12 +12,12 @@ use super::{PAUSE, copy, kill, leader_and_followers, print_detail, restore, star
 use crate::processes::{
     fault_kind::ChangedLink,
     findings::HARNESS,
-    network::{End, Flow, Pass},
+    network::{End, Flow, Mode},
     test_run::TestRun,
 };
 
-/// The format of RocksDB's write-ahead log: blocks of 32 KiB, and records with a header of checksum (4 bytes), length
-/// (2) and type (1).
+/// RocksDB's write-ahead log consists of 32 KiB blocks. Each record's header holds a checksum (4 bytes), a length
+/// (2 bytes) and a type (1 byte).
 const BLOCK_BYTES: u64 = 32 << 10;
 const HEADER_BYTES: u64 = 7;
 /// The timeout for the node to take a snapshot. The scenario configures frequent snapshots.
@@ -117,7 +117,7 @@ async fn wait_snapshot(test: &mut TestRun, data: &Path) {
 /// Returns the changes that cut all links between a node and the others.
 fn cut_off(test: &TestRun, node: usize) -> Vec<ChangedLink> {
     let cut = Flow {
-        pass: Pass::Cut,
+        mode: Mode::Cut,
         ..Flow::default()
     };
     let others = test.cluster.all().into_iter().filter(|other| *other != node);
@@ -144,7 +144,7 @@ fn check(
                 server.name,
                 file.display()
             );
-            test.findings.violation("flipped-byte-is-refused", description);
+            test.findings.violation("corruption-is-detected", description);
         }
         (_, Some(output)) => {
             let last = output
@@ -166,7 +166,7 @@ fn check(
                     "the node refuses to start after a byte was flipped in {}, but doesn't name the file: {last}",
                     file.display()
                 );
-                test.findings.violation("flipped-byte-is-named", description);
+                test.findings.violation("corrupt-file-is-named", description);
             }
             print_detail(&format!("{name}, byte {offset} flipped: {last}"));
         }

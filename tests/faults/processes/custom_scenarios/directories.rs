@@ -1,4 +1,4 @@
-//! Starts nodes on data directories that are empty, outdated, or belong to another node or a running process.
+//! Starts nodes on data directories that are empty, outdated, owned by another node, or already in use.
 
 use std::{fs, io, time::Duration};
 
@@ -143,7 +143,7 @@ pub(crate) async fn rolled_back(test: &mut TestRun) -> io::Result<()> {
                     "{name} restarted without log entries that it had acknowledged, and no node reported it; {}",
                     exit_output.map_or("it is running".to_owned(), |output| format!("it exited: {output}"))
                 );
-                test.findings.violation("rolled-back-is-noticed", description);
+                test.findings.violation("rollback-is-detected", description);
             }
         }
         test.cluster.kill(&[node]);
@@ -163,7 +163,7 @@ pub(crate) async fn rolled_back(test: &mut TestRun) -> io::Result<()> {
 async fn end_fault_when_ready(test: &mut TestRun, node: usize, fault: super::OpenFault) {
     if let Err(reason) = test.cluster.wait_ready(&[node], Duration::from_secs(60)).await {
         test.findings
-            .violation("node-comes-back", format!("after restoring its data: {reason}"));
+            .violation("node-recovers", format!("after restoring its data: {reason}"));
     }
     test.end_fault(fault);
 }

@@ -29,8 +29,8 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(25);
 /// The fault-free interval between faults.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// Kills nodes, and records that as a fault of the given kind. If the kind starts with `wipe`, `swap`, `roll_back` or
-/// `damage`, the checkers know that a node has lost or changed its data.
+/// Kills nodes, and records that as a fault of the given kind. A kind that starts with `wipe`, `swap`, `roll_back`
+/// or `damage` tells the checkers that the node's data was lost or altered.
 async fn kill(test: &mut TestRun, kind: &str, nodes: &[usize]) -> OpenFault {
     let leader = test.cluster.leader().await;
     let from = test.recorder.now();
@@ -48,7 +48,7 @@ async fn restore(test: &mut TestRun, nodes: &[usize], fault: OpenFault) -> io::R
     }
     test.note_restored_majority(before);
     if let Err(reason) = test.cluster.wait_ready(nodes, Duration::from_secs(60)).await {
-        test.findings.violation("node-comes-back", reason);
+        test.findings.violation("node-recovers", reason);
     }
     test.end_fault(fault);
     Ok(())
@@ -81,7 +81,7 @@ async fn expect_refusal(
                 .find(|line| patterns.iter().any(|pattern| line.contains(pattern)));
             if line.is_none() {
                 let description = format!("{name} was {reason} and exited without reporting the cause: {output}");
-                test.findings.violation("refused-with-the-cause", description);
+                test.findings.violation("refusal-reports-cause", description);
             }
             Ok(line.map(str::to_owned))
         }
@@ -108,7 +108,7 @@ async fn start_and_wait(test: &mut TestRun, node: usize, data: &Path) -> io::Res
             let output = server.log_since(before);
             if status.success() || output.contains("panicked at") {
                 let description = format!("{} exited with {status} instead of an error: {output}", server.name);
-                test.findings.violation("refused-with-an-error", description);
+                test.findings.violation("refusal-is-clean-error", description);
             }
             test.cluster.kill(&[node]);
             return Ok(Some(output));

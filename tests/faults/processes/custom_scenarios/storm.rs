@@ -29,8 +29,8 @@ const GRANT_BATCH_SIZE: usize = 1_000;
 /// The time budget for granting leases.
 const GRANT_BUDGET: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// All leases must expire within this time after their TTL: 1 s of allowed expiry latency, 5 s at the guaranteed rate
-/// of 20,000 leases per second, and 10 s of slack for a busy machine.
+/// All leases must expire within this time after their TTL: 1 s of allowed expiry latency, 5 s to expire them at the
+/// guaranteed rate of 20,000 per second, and 10 s of slack for a busy machine.
 const EXPIRY_TIMEOUT: Duration = Duration::from_secs(1 + 5 + 10);
 
 /// The scenario is skipped if it can't grant at least this many leases.

@@ -10,7 +10,7 @@ use super::{ChangedLink, FaultKind};
 use crate::{
     processes::{
         disk::Ballast,
-        network::{End, Flow, Links, Pass},
+        network::{End, Flow, Links, Mode},
         test_run::TestRun,
     },
     stragglers::{self, Stragglers},
@@ -21,13 +21,13 @@ const DEFAULT_FILE_LIMIT: u64 = 1_024;
 /// The average interval at which a flapping link changes its state.
 const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// One in this many half-connections is delayed at a time.
+/// The fraction of half-connections that are delayed at a time, as 1 in N.
 const DELAY_ONE_IN: usize = 8;
 /// The range of connection delays. A node abandons a connection after 2.5 s of silence, but data it has already sent
 /// may still arrive.
 const CONNECTION_DELAY: std::ops::Range<Duration> = Duration::from_millis(300)..Duration::from_millis(3_500);
 const PAUSE_BETWEEN_DELAYS: Duration = Duration::from_millis(100);
-/// The amount added per `FILL_INTERVAL`. At 80 MiB/s, the largest disk fills up in 6 s.
+/// The disk space consumed per `FILL_INTERVAL`. At 80 MiB/s, the largest disk fills up in 6 s.
 const FILL_STEP_MIB: usize = 16;
 const FILL_INTERVAL: Duration = Duration::from_millis(200);
 /// An upper bound on the time to fill all disks, even on a busy machine.
@@ -165,11 +165,11 @@ fn spawn(task: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<(
 async fn flap(links: Links, changed_links: Vec<ChangedLink>, mut rng: StdRng) {
     loop {
         for (link, _) in &changed_links {
-            links.change(*link, |flow| flow.pass = Pass::Held);
+            links.change(*link, |flow| flow.mode = Mode::Held);
         }
         tokio::time::sleep(jittered(FLAP_INTERVAL, &mut rng)).await;
         for (link, _) in &changed_links {
-            links.change(*link, |flow| flow.pass = Pass::Open);
+            links.change(*link, |flow| flow.mode = Mode::Open);
         }
         tokio::time::sleep(jittered(FLAP_INTERVAL, &mut rng)).await;
     }

@@ -14,7 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use shape::ChangedLink;
 
 use super::{
-    network::Pass,
+    network::Mode,
     test_run::{FROZEN_QUORUM, OpenFault, TestRun},
 };
 use crate::history::RunNanos;
@@ -60,14 +60,14 @@ pub(crate) enum FaultKind {
     /// Partitions the targets from the other nodes, and also from clients if `clients` is true.
     Isolate {
         targets: Targets,
-        pass: Pass,
+        mode: Mode,
         clients: bool,
     },
     /// Blocks a node's outgoing peer traffic if `outward` is true, or else its incoming peer traffic.
     OneWay {
         targets: Targets,
         outward: bool,
-        pass: Pass,
+        mode: Mode,
     },
     /// Blocks all traffic between two groups of nodes. One node still reaches both.
     Bridge,
@@ -137,7 +137,7 @@ impl FaultKind {
         }
     }
 
-    /// Returns true if the fault needs its nodes to itself, so that no other exclusive fault may target them. For
+    /// Returns true if the fault is exclusive. Two exclusive faults can't target the same node at the same time: for
     /// example, a killed node can't be paused.
     pub(crate) fn is_exclusive(self) -> bool {
         matches!(
@@ -305,7 +305,7 @@ impl ActiveFault {
             _ => leader.is_some_and(|leader| nodes.contains(&leader)),
         };
         let kind = match fault_kind {
-            // Counting disks that were already frozen, there is no longer a majority that can write.
+            // Together with any disks that were already frozen, this leaves no majority that can write.
             FaultKind::Freeze(_) if !test.cluster.majority_can_write() => FROZEN_QUORUM,
             _ => fault_kind.kind(),
         };
@@ -376,7 +376,7 @@ impl ActiveFault {
                     self.fault_kind,
                     server.log_tail()
                 );
-                test.findings.violation("node-comes-back", description);
+                test.findings.violation("node-recovers", description);
             }
         }
         test.end_fault(self.fault);

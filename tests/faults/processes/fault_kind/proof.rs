@@ -25,7 +25,7 @@ const LINES_DROPPED: &str = "roster_log_lines_dropped_total";
 /// The timeout for the dropped lines counter to increase while a node's output isn't being read.
 const LINE_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// After the nodes detect a full disk, it must stay full at least this long for enough client calls to be affected.
+/// The minimum time that a disk must stay full after its node detects that, so that enough client calls are affected.
 const OBSERVATION_TIME_MIN: Duration = Duration::from_millis(1_500);
 
 impl ActiveFault {
@@ -51,7 +51,7 @@ impl ActiveFault {
                 return;
             }
         };
-        test.findings.violation("fsync-error-ends-the-node", description);
+        test.findings.violation("node-exits-on-fsync-error", description);
     }
 
     /// Checks that at least one sync was delayed.
@@ -84,7 +84,7 @@ impl ActiveFault {
 
     /// Checks that nodes with a full disk report it and don't exit.
     ///
-    /// If less than a quorum of nodes has free space, registrations must be rejected while renewals and removals keep
+    /// If no quorum of nodes has free space, registrations must be rejected while renewals and removals keep
     /// working. If a quorum has space, all calls must work.
     pub(super) async fn check_full_disk(&self, test: &mut TestRun) {
         let full_after = match self.fault_kind {
@@ -107,7 +107,7 @@ impl ActiveFault {
                     server.name,
                     server.log_tail()
                 );
-                test.findings.violation("full-disk-is-noticed", description);
+                test.findings.violation("full-disk-is-detected", description);
             }
         }
         if !test.is_only_fault(&self.fault) {
@@ -127,7 +127,7 @@ impl ActiveFault {
         });
         if quorum_is_full && !rejected {
             let description = format!(
-                "{}: no registration was rejected, although less than a quorum has free disk space",
+                "{}: no registration was rejected, although no quorum of nodes has free disk space",
                 self.fault_kind
             );
             test.findings.violation("full-disk-refuses-registrations", description);

@@ -6,7 +6,7 @@ use rand::seq::SliceRandom as _;
 
 use super::FaultKind;
 use crate::processes::{
-    network::{End, Flow, Pass},
+    network::{End, Flow, Mode},
     test_run::TestRun,
 };
 
@@ -20,20 +20,20 @@ pub(super) fn links(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Ve
     let clients = test.cluster.clients();
     match fault {
         FaultKind::Isolate {
-            pass,
+            mode,
             clients: isolate_clients,
             ..
         } => {
             let peers =
-                between(nodes, &others).flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(pass)));
+                between(nodes, &others).flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(mode)));
             let clients = to_clients(nodes, if isolate_clients { clients } else { 0 });
             peers
-                .chain(clients.flat_map(|(node, client)| both_directions(node, client, &blocked(pass))))
+                .chain(clients.flat_map(|(node, client)| both_directions(node, client, &blocked(mode))))
                 .collect()
         }
-        FaultKind::OneWay { outward, pass, .. } => between(nodes, &others)
+        FaultKind::OneWay { outward, mode, .. } => between(nodes, &others)
             .map(|(a, b)| if outward { (a, b) } else { (b, a) })
-            .map(|(from, to)| ((End::Node(from), End::Node(to)), blocked(pass)))
+            .map(|(from, to)| ((End::Node(from), End::Node(to)), blocked(mode)))
             .collect(),
         FaultKind::Flap(_) | FaultKind::Stragglers(_) => {
             let flapping = Flow {
@@ -69,7 +69,7 @@ pub(super) fn links(test: &mut TestRun, fault: FaultKind, nodes: &[usize]) -> Ve
             .collect(),
         FaultKind::ClientBlackhole { outward } => to_clients(nodes, clients)
             .map(|(node, client)| if outward { (client, node) } else { (node, client) })
-            .map(|link| (link, blocked(Pass::Dropped)))
+            .map(|link| (link, blocked(Mode::Dropped)))
             .collect(),
         _ => Vec::new(),
     }
@@ -81,7 +81,7 @@ fn bridge(test: &mut TestRun, size: usize) -> Vec<ChangedLink> {
     order.shuffle(&mut test.rng);
     let half = (size - 1) / 2;
     between(&order[..half], &order[half..size - 1])
-        .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(Pass::Held)))
+        .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(Mode::Held)))
         .collect()
 }
 
@@ -94,13 +94,13 @@ fn ring(size: usize) -> Vec<ChangedLink> {
     (0..size)
         .flat_map(|a| (a + 1..size).map(move |b| (a, b)))
         .filter(|&(a, b)| !neighbours(a, b))
-        .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(Pass::Held)))
+        .flat_map(|(a, b)| both_directions(End::Node(a), End::Node(b), &blocked(Mode::Held)))
         .collect()
 }
 
-fn blocked(pass: Pass) -> Flow {
+fn blocked(mode: Mode) -> Flow {
     Flow {
-        pass,
+        mode,
         ..Flow::default()
     }
 }

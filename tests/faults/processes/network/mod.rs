@@ -16,7 +16,7 @@ use std::{
 
 use tokio::{net::TcpListener, task::JoinHandle};
 
-pub(crate) use crate::flow::{Flow, Pass};
+pub(crate) use crate::flow::{Flow, Mode};
 
 /// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,7 +42,7 @@ pub(crate) type Links = crate::links::Links<End>;
 type Pids = Arc<Mutex<BTreeMap<usize, u32>>>;
 
 impl Network {
-    /// Creates a network without proxies and faults.
+    /// Creates a network with no proxies and no faults.
     pub(crate) fn new() -> Self {
         Self {
             links: Links::default(),
@@ -168,8 +168,8 @@ mod tests {
             timeout(TIMEOUT, self.stream.read_u8()).await.unwrap().is_err()
         }
 
-        fn set(&self, link: (End, End), pass: Pass) {
-            self.network.links().change(link, |flow| flow.pass = pass);
+        fn set(&self, link: (End, End), mode: Mode) {
+            self.network.links().change(link, |flow| flow.mode = mode);
         }
     }
 
@@ -177,7 +177,7 @@ mod tests {
     async fn held_data_arrives_after_healing() {
         let mut echo = Echo::new().await;
         for link in [(CLIENT, NODE), (NODE, CLIENT)] {
-            echo.set(link, Pass::Held);
+            echo.set(link, Mode::Held);
             assert!(!echo.network.links().passes(link.0, link.1));
             assert_eq!(echo.try_echo(2).await, None);
             echo.network.links().heal();
@@ -203,16 +203,16 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn connection_that_lost_data_is_reset() {
         let mut echo = Echo::new().await;
-        echo.set((NODE, CLIENT), Pass::Dropped);
+        echo.set((NODE, CLIENT), Mode::Dropped);
         assert_eq!(echo.try_echo(2).await, None);
-        echo.set((NODE, CLIENT), Pass::Open);
+        echo.set((NODE, CLIENT), Mode::Open);
         assert!(echo.wait_closed().await);
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn cut_resets_and_refuses_connections() {
         let mut echo = Echo::new().await;
-        echo.set((CLIENT, NODE), Pass::Cut);
+        echo.set((CLIENT, NODE), Mode::Cut);
         assert!(echo.wait_closed().await);
         // The reset may arrive before the client considers the connection open.
         if let Ok(stream) = TcpStream::connect(echo.address).await {

@@ -7,7 +7,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{End, Links, Pass, Pids, opener::opener};
+use super::{End, Links, Mode, Pids, opener::opener};
 use crate::flow::{CopyEnd, copy_bidirectional};
 
 /// Forwards connections until the task is aborted, which closes them. `from` is the client that uses the proxy, or
@@ -43,8 +43,8 @@ async fn serve(downstream: TcpStream, from: End, to: End, upstream: SocketAddr, 
     let (mut forward, mut back) = links.open(&from, &to);
     // The TCP handshake needs a packet in each direction.
     let handshake = async {
-        while forward.borrow().pass != Pass::Open || back.borrow().pass == Pass::Cut {
-            if forward.borrow().pass == Pass::Cut || back.borrow().pass == Pass::Cut {
+        while forward.borrow().mode != Mode::Open || back.borrow().mode == Mode::Cut {
+            if forward.borrow().mode == Mode::Cut || back.borrow().mode == Mode::Cut {
                 return false;
             }
             let changed =

@@ -1,4 +1,4 @@
-//! Collects the evidence of a run: status samples, final reads, state hashes and committed logs.
+//! Collects status samples, final reads, state hashes and committed logs for the checkers.
 
 use std::{io, sync::atomic::Ordering, time::Duration};
 
@@ -15,7 +15,7 @@ use crate::{
 
 /// The interval between status samples of a node.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
-const SAMPLE_MAX: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl TestRun {
     /// Periodically records a node's status until the returned handle is dropped.
@@ -27,8 +27,8 @@ impl TestRun {
             let mut client = ClusterClient::new(channel);
             loop {
                 let (sent, start_count) = (recorder.now(), starts.load(Ordering::Relaxed));
-                let response = timeout(SAMPLE_MAX, client.get_node_status(GetNodeStatusRequest {})).await;
-                // Discard the sample if the node restarted during the request: either process could have sent it.
+                let response = timeout(STATUS_TIMEOUT, client.get_node_status(GetNodeStatusRequest {})).await;
+                // Discard the sample if the node restarted during the request: either process could have responded.
                 if let Ok(Ok(response)) = response
                     && starts.load(Ordering::Relaxed) == start_count
                 {

@@ -165,8 +165,8 @@ impl TestRun {
         }
     }
 
-    /// If a majority is available again, splits each active fault that had lost it: the outage ends at `now`, and the
-    /// fault continues with the [`RECOVERY`] suffix.
+    /// If a majority is available again, splits each active fault that had no majority: the outage ends at `now`, and
+    /// the fault continues with the [`RECOVERY`] suffix.
     ///
     /// Take `now` before the action that may restore the majority, because calls can succeed before that action
     /// returns.

@@ -1,4 +1,4 @@
-//! Runs one test: starts a new cluster and its clients, lets the caller inject faults, and collects the evidence.
+//! Runs one test: starts a new cluster and its clients, lets the caller inject faults, and collects the history.
 //!
 //! ```text
 //! open    create the cluster, start it, wait until it is ready, start the clients and the status samplers
@@ -147,7 +147,7 @@ impl TestRun {
         if !self.cluster.stop(node) {
             let server = &self.cluster.servers[node];
             let description = format!("{} did not stop cleanly: {}", server.name, server.log_tail());
-            self.findings.violation("stops-in-order", description);
+            self.findings.violation("clean-shutdown", description);
         }
     }
 
@@ -176,7 +176,7 @@ impl TestRun {
                 && !server.may_exit
             {
                 let description = format!("{} exited unexpectedly ({status}): {}", server.name, server.log_tail());
-                self.findings.violation("no-node-ends-by-itself", description);
+                self.findings.violation("no-unexpected-exit", description);
                 self.cluster.kill(&[node]);
             }
         }
@@ -194,7 +194,7 @@ impl TestRun {
         true
     }
 
-    /// Reverts all faults, lets the clients continue for the given time, and collects the evidence.
+    /// Reverts all faults, lets the clients continue for the given time, and collects the history.
     ///
     /// Failures are recorded as violations, so that the history up to that point is still checked. Returns an error
     /// only if the history can't be written.
@@ -207,7 +207,7 @@ impl TestRun {
         let readiness = self.cluster.wait_ready(&all, TIMEOUT).await;
         match &readiness {
             Ok(recovery_time) => self.findings.recovery_time = *recovery_time,
-            Err(reason) => self.findings.violation("whole-again-after-healing", reason.clone()),
+            Err(reason) => self.findings.violation("recovers-after-all-faults", reason.clone()),
         }
         self.wait(traffic).await;
         if self.samplers.iter().any(AbortOnDropHandle::is_finished) {
@@ -217,7 +217,7 @@ impl TestRun {
         if readiness.is_ok()
             && let Err(error) = self.collect_evidence().await
         {
-            let description = format!("cannot collect all evidence: {error}");
+            let description = format!("cannot complete the history: {error}");
             self.findings.violation(HARNESS, description);
         }
         self.samplers.clear();
