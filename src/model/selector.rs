@@ -34,7 +34,7 @@ pub enum MatchField {
     Metadata(String),
 }
 
-/// The condition that a match imposes on the values of its field.
+/// The operator of a selector condition, applied to the values of one instance field.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum MatchOp {
     /// At least one value is in the set.

@@ -1,8 +1,8 @@
 //! Batches concurrent calls, because a log entry or a round trip costs about the same for one call as for a hundred.
 //!
-//! Calls wait in a [`Queue`] until they fill a batch or the batching window elapses. This [`Threshold`] depends on how
-//! many batches are in flight. With none in flight, the target size is capped at the concurrency observed when the last
-//! batch completed, so a lone caller never waits for the window.
+//! Calls wait in a [`Queue`] until they reach a target size or the batching window elapses. The size and the window
+//! form a [`Threshold`], which depends on how many batches are in flight. With none in flight, the queue waits for no
+//! more calls than were pending when the last batch completed, so a lone caller never waits for the window.
 //!
 //! [`run`] is the loop that starts and finishes batches. The proposer, the read barrier and the renewal merger each
 //! implement [`Batcher`]. See ADR 11.
@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Groups queued calls into batches and sends their responses.
 pub(super) trait Batcher {
-    /// The calls of a batch and its result.
+    /// A completed batch: its calls and its result.
     type Output;
 
     /// Waits for new calls. Must be cancel-safe.

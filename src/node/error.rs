@@ -42,8 +42,8 @@ pub enum NodeError {
     /// The deadline passed after the write was proposed and before it was applied. The write may still take effect.
     #[error("the deadline passed during the write, which may still be applied")]
     OutcomeUnknown,
-    /// An earlier attempt of the write took effect, but its outcome is no longer available.
-    #[error("an earlier attempt of this write was applied, but its outcome is no longer available")]
+    /// An earlier attempt of the write took effect, but its response is no longer available.
+    #[error("an earlier attempt of this write was applied, but its response is no longer available")]
     OutcomeEvicted,
     /// The quorum was lost after the write had been proposed, and wasn't restored before the deadline. The write may
     /// still take effect.

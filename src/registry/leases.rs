@@ -46,8 +46,8 @@ impl LeaseKeys {
 
 /// The lease table and its id counter.
 ///
-/// Instance keys are in a separate map, so that renewals, by far the most frequent writes, don't copy them. With 15
-/// and 63 slots per page, the pages of the two maps fill allocations of 256 and 1,024 bytes.
+/// Instance keys are in a separate map, so that renewals, by far the most frequent writes, don't copy them. The slot
+/// counts make each page fill its allocation: 256 bytes for `keys` and 1,024 bytes for `deadlines`.
 #[derive(Clone, Debug)]
 pub(super) struct Leases {
     next_id: LeaseId,

@@ -126,7 +126,10 @@ impl State {
         let mut format = Format::default();
         if let Some(SnapshotItem::Format(current)) = first {
             let is_upgrade = current.number > Format::FIRST;
-            ensure!(is_upgrade, "unexpected format item for the initial format");
+            ensure!(
+                is_upgrade,
+                "the snapshot records a format upgrade, but not beyond the initial format"
+            );
             format = current;
             first = items.next().transpose()?;
         }

@@ -35,7 +35,7 @@ pub(super) fn page(node: &Node, log: LogStats) -> String {
         ("watch_history_changes", "The number of changes in the watch history", hub.history_changes as u64),
         ("watch_history_bytes", "The size of the watch history", hub.history_bytes as u64),
         ("watch_oldest_revision", "The oldest revision after which a watch can resume", hub.compacted_revision.0),
-        ("lease_clock_running", "Whether the lease clock is running (1) or not (0)", status.lease_clock_running.into()),
+        ("lease_clock_running", "1 if leases count down, as seen by this node", status.lease_clock_running.into()),
         ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
     ], [
         ("state_age_seconds", "Upper bound on how stale this node's data is; -1 if unknown", age),

@@ -62,7 +62,7 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
         if stalled_for <= TRANSFER_AFTER {
             has_transferred = false;
         } else if !std::mem::replace(&mut has_transferred, true) {
-            tracing::error!("API runtime is unresponsive: transferring leadership");
+            tracing::error!("the threads that serve clients are unresponsive: transferring leadership");
             tokio::spawn({
                 let raft = node.raft().clone();
                 async move { raft.transfer_leadership(TRANSFER_TIMEOUT).await }
@@ -73,7 +73,10 @@ pub(super) async fn monitor(node: Node, fatal: Fatal) {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
     }
-    fatal.report(format!("API runtime was unresponsive for {} s", EXIT_AFTER.as_secs()));
+    fatal.report(format!(
+        "the threads that serve clients were unresponsive for {} s",
+        EXIT_AFTER.as_secs()
+    ));
     // The fatal error makes the main thread exit. Abort if that thread is stuck as well.
     tokio::time::sleep(EXIT_TIMEOUT).await;
     telemetry::flush();

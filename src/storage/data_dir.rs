@@ -152,7 +152,7 @@ impl DataDir {
 
     pub(super) fn release_reserve(&self) {
         if let Err(error) = durable::remove_if_exists(&self.path().join(RESERVE)) {
-            tracing::warn!(%error, "cannot delete the reserve file");
+            tracing::warn!(%error, "cannot delete the file that reserves disk space for the log");
         }
     }
 }

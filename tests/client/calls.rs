@@ -266,7 +266,7 @@ async fn list_restarts_after_its_pages_expire() {
     for id in 0..7 {
         registry.put("web", &id.to_string());
     }
-    node.page_size(3);
+    node.set_page_size(3);
     let client = client(&[&node]);
     let response = with_timeout("a list", client.list_all(v1::ListRequest::default()))
         .await

@@ -86,7 +86,7 @@ fn list_fetches_all_pages_and_aligns_columns() {
     for id in ["1", "2", "3"] {
         registry.put("web", id);
     }
-    node.page_size(2);
+    node.set_page_size(2);
     let output = roster(&address, &["list", "web"]).assert_success();
     assert_eq!(
         output.lines()[..2],

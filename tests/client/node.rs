@@ -172,7 +172,7 @@ impl Node {
         *lock(&self.service.members) = members;
     }
 
-    pub(crate) fn page_size(&self, size: usize) {
+    pub(crate) fn set_page_size(&self, size: usize) {
         self.service.page_size.store(size, Ordering::SeqCst);
     }
 

@@ -64,9 +64,9 @@ async fn assert_old_acknowledgements_confirm_no_read(size: u64) {
         voters.iter().all(FakeVoter::is_partitioned).then_some(())
     })
     .await;
-    // The partitioned voters could have elected a new leader by now. The first delayed acks commit the write, so the
-    // leader queues commit notifications after the read has arrived. It must not mistake the remaining delayed acks for
-    // responses to those notifications.
+    // The partitioned voters could have elected a new leader by now. Start a read, then release the delayed acks one by
+    // one. The first acks commit the write, so the leader queues commit notifications, which are newer than the read.
+    // If it mistook the remaining acks for responses to those notifications, it would wrongly confirm the read.
     let release = async {
         for voter in &voters {
             tokio::time::sleep(RELEASE_INTERVAL).await;

@@ -20,7 +20,7 @@ TRANSFER_TIMEOUT_S = 6.0
 EXIT_TIMEOUT_S = 25.0
 # Long enough to keep the threads blocked for the whole check.
 BLOCK_DURATION_S = 90.0
-STUCK_MESSAGE = "API runtime was unresponsive"
+STUCK_MESSAGE = "the threads that serve clients were unresponsive"
 
 
 def full_pipe() -> tuple:
@@ -103,7 +103,7 @@ class PipeReader:
     "leader-with-stuck-api-threads-is-replaced",
     limit_s=150,
     logs={
-        "API runtime is unresponsive": "the check blocks the API threads",
+        "the threads that serve clients are unresponsive": "the check blocks the API threads",
         "stopping after a fatal error": "the check blocks the API threads, so the node exits",
     },
 )

@@ -1,5 +1,5 @@
-//! Verifies `docs/reliability.md`. All 72 rows must be present, and each must name either a test or the planned feature
-//! it is blocked on. Every referenced test, scenario and injected bug must exist.
+//! Verifies `docs/reliability.md`. The tables under "Failures of other systems" must have all 72 rows, each naming a
+//! test or the planned feature it is blocked on. Every referenced test, scenario and injected bug must exist.
 //!
 //! Uses only the standard library, like `tests/tidy/main.rs`.
 #![allow(clippy::unwrap_used, reason = "tests may panic")]

@@ -69,7 +69,7 @@ fn repeated_register_renews_without_new_revision() {
 }
 
 #[test]
-fn changed_register_keeps_the_lease() {
+fn reregistering_with_changed_fields_keeps_the_lease() {
     let mut harness = RegistryHarness::default();
     harness.register(spec("api/a"), own_lease(5)).unwrap();
     let mut other = spec("api/a");

@@ -274,7 +274,7 @@ pub enum Reply {
     },
     /// The results of a Renew, in the order of the requested leases.
     Renewed(Vec<Renewed>),
-    /// The result of a Get, a List or an Overview.
+    /// The result of a Get, a List or one of the RPCs in [`Overview`].
     Read {
         /// True if the header marks the response as stale.
         #[serde(default)]

@@ -21,7 +21,7 @@ const UNREACHABLE_GAP_MAX: Duration = Duration::from_secs(5);
 const FROZEN_DISK_GAP_MAX: Duration = Duration::from_secs(10);
 /// The gap limit while the leader's output isn't being read. No gap is expected, so this is just slack for slow
 /// machines.
-const UNREAD_LOG_GAP_MAX: Duration = Duration::from_secs(2);
+const BLOCKED_OUTPUT_GAP_MAX: Duration = Duration::from_secs(2);
 
 /// The event that caused a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +54,7 @@ impl GapCause {
     fn limit(self) -> Duration {
         match self {
             Self::LeaderKilled | Self::FollowerKilled => KILL_GAP_MAX,
-            Self::LeaderUnread => UNREAD_LOG_GAP_MAX,
+            Self::LeaderUnread => BLOCKED_OUTPUT_GAP_MAX,
             Self::LeaderPaused | Self::LeaderCutOff | Self::Partition | Self::Healing => UNREACHABLE_GAP_MAX,
             Self::LeaderFrozen => FROZEN_DISK_GAP_MAX,
         }

@@ -16,7 +16,7 @@ use super::{
 pub(crate) const FLAGS: &[&str] = &["--snapshot-after-bytes", "1000000", "--log-kept-entries", "90000"];
 /// The maximum number of simultaneous faults.
 const CONCURRENT_FAULTS_MAX: usize = 3;
-/// The number of faults per burst. Bursts average three faults and are followed by a long one, so a quarter of all
+/// The number of faults per burst. A burst averages three faults and is followed by one long fault, so a quarter of all
 /// faults are long.
 const FAULTS_PER_BURST: std::ops::RangeInclusive<u32> = 1..=5;
 /// The maximum duration of a burst.

@@ -117,7 +117,7 @@ impl Replayer<'_> {
             self.expire(&mut cursor, id);
         }
         for (request, reply) in entry.requests.iter().zip(&applied.replies) {
-            self.command(&mut cursor, request, reply);
+            self.replay_command(&mut cursor, request, reply);
         }
         if cursor.revision != cursor.entry_revision || !cursor.changes.is_empty() {
             let description = format!(
@@ -209,7 +209,7 @@ impl Replayer<'_> {
     }
 
     #[allow(clippy::too_many_lines, reason = "one arm for each outcome")]
-    fn command(&mut self, cursor: &mut Cursor, requested: &registry::Request, reply: &CommandReply) {
+    fn replay_command(&mut self, cursor: &mut Cursor, requested: &registry::Request, reply: &CommandReply) {
         let revision = reply.revision.as_i64();
         let position = self.replay.end() + 1;
         let Some(request) = decode::command_to_request(&requested.command) else {

@@ -270,7 +270,7 @@ impl Session {
         })
     }
 
-    /// Creates an Update with a new mark.
+    /// Creates an Update with a new [`Mark`], which identifies the call in the log.
     pub(super) fn update(&mut self, key: &str, incarnation: i64, expected: Option<i64>) -> LogicalCall {
         let mark = self.mark();
         self.call(Request::Update {

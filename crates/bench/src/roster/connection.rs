@@ -113,7 +113,10 @@ impl Connection for RosterConnection {
         });
         let page = self.registry.list(request).await?.into_inner();
         if !page.next_page_token.is_empty() {
-            return Err(CallError::new("INCOMPLETE", "the list has more than one page"));
+            return Err(CallError::new(
+                "INCOMPLETE",
+                "the list has several pages, but the benchmark reads only one",
+            ));
         }
         Ok(page.instances.len())
     }

@@ -367,7 +367,7 @@ impl Generator {
                 let applied = self.apply(leases.clone(), None);
                 renewal_answer(leases, &applied)
             }
-            _ => write_answer(&self.apply(Vec::new(), Some(&call))),
+            _ => answer_for_write(&self.apply(Vec::new(), Some(&call))),
         };
         self.pending[at].answer = Some(answer);
         // Nobody is waiting for the response to an abandoned call, so drop it.
@@ -651,7 +651,7 @@ fn renewal_answer(leases: &[i64], applied: &Applied) -> Answer {
     }
 }
 
-fn write_answer(applied: &Applied) -> Answer {
+fn answer_for_write(applied: &Applied) -> Answer {
     let reply = &applied.replies[0];
     let outcome = match &reply.result {
         Ok(outcome) => outcome,
@@ -689,7 +689,7 @@ fn write_answer(applied: &Applied) -> Answer {
     }
 }
 
-/// Returns the rows of an overview, in the API's order. All instances are `UP`.
+/// Returns the items that the RPC `of` would return, in the API's order. All instances are `UP`.
 fn overview(of: Overview, records: &[Record], leases: &[LeaseInfo]) -> Vec<Row> {
     let parts = |key: &str| -> Vec<String> { key.split('/').map(str::to_owned).collect() };
     let lease = |it: &LeaseInfo| Row::Lease {
