@@ -2,6 +2,9 @@
 //!
 //! If this node is the leader, a call goes to the local proposer. Otherwise, it is forwarded to the leader over the
 //! forward stream. A call is retried only if it definitely wasn't applied, and only for a limited time.
+//!
+//! A forwarded write may still be on its way to the leader after its connection has broken. Without a request id, it
+//! could undo the caller's next write, so its failure is reported only once the leader can no longer accept it.
 
 use std::time::Duration;
 
@@ -55,17 +58,24 @@ impl Node {
         let deadline = deadline.min(start + CALL_TIMEOUT);
         let retry_deadline = deadline.min(start + QUORUM_WAIT_TIMEOUT);
         let propose_by = self.to_clock_time(retry_deadline);
-        let encoded = write.encoded.clone();
+        let (encoded, has_id) = (write.encoded.clone(), write.request.id.is_some());
         let mut write = Some(write);
         loop {
-            let attempt = timeout_at(deadline, self.write_once(&mut write, &encoded, propose_by)).await;
+            let leader = self.locate_leader();
+            let attempt = timeout_at(deadline, self.write_once(leader, &mut write, &encoded, propose_by)).await;
             match attempt.map_err(|_| self.no_response_error())? {
                 Ok((_, CommandReply { revision, result })) => {
                     let outcome = result.map_err(|rejection| NodeError::Rejected { rejection, revision })?;
                     return Ok((revision, outcome));
                 }
                 Err(Failure::NotLeader | Failure::NoQuorum) if Instant::now() < retry_deadline => {}
-                Err(failure) => return Err(self.to_node_error(failure)),
+                Err(failure) => {
+                    if let (Failure::Unknown, Leader::Remote(_, term), false) = (failure, leader, has_id) {
+                        // The attempt can't be proposed after its deadline, nor follow an entry of a later term.
+                        let _ = timeout_at(retry_deadline, self.raft().wait_for_later_term(term)).await;
+                    }
+                    return Err(self.to_node_error(failure));
+                }
             }
             self.wait_for_change(retry_deadline).await;
         }
@@ -74,11 +84,12 @@ impl Node {
     /// Makes one attempt. The first local attempt consumes `write`; later ones decode `encoded`.
     async fn write_once(
         &self,
+        leader: Leader,
         write: &mut Option<Write>,
         encoded: &Bytes,
         propose_by: Duration,
     ) -> Result<(LogIndex, CommandReply), Failure> {
-        match self.locate_leader() {
+        match leader {
             Leader::Local => {
                 let decode = || Write::decode(encoded.clone()).expect("a valid write can be decoded");
                 let write = write.take().unwrap_or_else(decode);

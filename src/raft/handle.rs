@@ -206,6 +206,14 @@ impl Raft {
         self.shared.leadership.clone()
     }
 
+    /// Waits until this node has applied the first entry of a term after `term`.
+    pub async fn wait_for_later_term(&self, term: Term) {
+        let mut term_start = self.shared.progress.term_start.subscribe();
+        let is_later = |start: &Option<(Term, LeaseTime)>| start.is_some_and(|(started, _)| started > term);
+        // The channel can't close, because `self` owns the sender.
+        let _ = term_start.wait_for(is_later).await;
+    }
+
     /// Proposes an entry as the leader of `term`. The entry is enqueued before this method returns, so entries are
     /// appended in call order. Dropping the future doesn't cancel the proposal.
     ///

@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
 use roster::{
     model::{LeaseId, NodeId, Revision},
     node::{FORMAT_DELAY, Node},
@@ -170,6 +171,8 @@ struct GateState {
     shut: AtomicBool,
     renewals: AtomicUsize,
     reads: AtomicUsize,
+    holds_writes: AtomicBool,
+    held_writes: Mutex<Vec<(NodeId, ForwardRequest)>>,
 }
 
 impl Gate {
@@ -183,6 +186,20 @@ impl Gate {
     /// Makes all subsequent client calls hang.
     pub(crate) fn shut(&self) {
         self.0.shut.store(true, Ordering::SeqCst);
+    }
+
+    /// Holds back all subsequent writes, and tells their senders that the outcome is unknown, as a broken connection
+    /// does.
+    pub(crate) fn hold_writes(&self) {
+        self.0.holds_writes.store(true, Ordering::SeqCst);
+    }
+
+    /// Delivers the writes that were held back, and returns their number.
+    pub(crate) async fn release_writes(&self) -> usize {
+        let held = std::mem::take(&mut *self.0.held_writes.lock());
+        let forwards = self.0.forwards.get().expect("the gate has a node");
+        let deliveries = held.into_iter().map(|(from, write)| forwards.forwarded(from, write));
+        futures_util::future::join_all(deliveries).await.len()
     }
 
     /// Returns the number of renewal messages the gate has blocked.
@@ -207,6 +224,14 @@ impl ForwardHandler for Gate {
                 Some(Request::Command(_) | Request::ConfirmLeader(_)) | None => 0,
             };
             return std::future::pending().boxed();
+        }
+        if matches!(request.request, Some(Request::Command(_))) && self.0.holds_writes.load(Ordering::SeqCst) {
+            let unknown = ForwardResponse {
+                seq: request.seq,
+                ..ForwardResponse::default()
+            };
+            self.0.held_writes.lock().push((from, request));
+            return std::future::ready(unknown).boxed();
         }
         let forwards = self.0.forwards.get().expect("the gate has a node");
         forwards.forwarded(from, request)

@@ -2,12 +2,12 @@
 
 use roster::{
     model::NodeId,
-    node::Node,
+    node::{Node, NodeError},
     watch::HubLimits,
     wire::internal::{ForwardCommand, ForwardRequest, ForwardResponse, forward_request::Request},
 };
 
-use super::fixture::{deregister, run_test};
+use super::fixture::{TIMEOUT, deadline_in, deregister, run_test};
 use crate::{
     harness::in_process::eventually,
     writes::{instance, register},
@@ -31,7 +31,6 @@ async fn forward_register(leader: &Node, request_id: &str, propose_by_ns: u64) -
 async fn register_with_retries(leader: &Node, request_id: &str) -> ForwardResponse {
     eventually("the instance is registered", async || {
         let response = forward_register(leader, request_id, u64::MAX).await;
-        eprintln!("{:?}", response.response);
         (leader.state().instance_count() == 1).then_some(response)
     })
     .await
@@ -56,5 +55,21 @@ fn attempt_after_its_deadline_changes_nothing() {
         deregister(leader, 0).await;
         forward_register(leader, "", acknowledged_at_ns).await;
         assert_eq!(leader.state().instance_count(), 0, "the deregistration was undone");
+    });
+}
+
+#[test]
+fn failed_write_without_id_is_not_applied_later() {
+    run_test(3, HubLimits::default(), 2, async |nodes| {
+        let (leader, gate, follower) = nodes.leader_and_follower().await;
+        gate.hold_writes();
+        let result = follower.write(register(instance(0), ""), deadline_in(TIMEOUT)).await;
+        assert_eq!(result.unwrap_err(), NodeError::LeaderChanged);
+        assert_eq!(gate.release_writes().await, 1);
+        assert_eq!(
+            leader.state().instance_count(),
+            0,
+            "applied after the caller got an error"
+        );
     });
 }

@@ -1,4 +1,5 @@
-//! I7: no attempt is proposed after its deadline, even if it was delayed between nodes.
+//! I7: no attempt is proposed after its deadline, even if it was delayed between nodes. An attempt without a request
+//! id isn't proposed after its node has answered `LEADER_CHANGED` either.
 //!
 //! The log doesn't record when a command was proposed, but it gives a lower bound: every command earlier in the log
 //! must already have been sent. A late attempt is therefore only detected if it follows another call's command.
@@ -7,6 +8,8 @@
 //! between the client and the first node.
 
 use std::time::Duration;
+
+use roster::wire::Reason;
 
 use super::{CheckInput, Findings, options::ns};
 use crate::{
@@ -99,11 +102,14 @@ fn latest_proposal(input: &CheckInput<'_>, call: &Call) -> Option<RunNanos> {
     )]
     let allowed = (call.deadline_ns.min(ns(QUORUM_TIMEOUT)) as f64 * (1.0 + input.options.drift)) as u64;
     let until = call.sent + allowed + ns(input.options.late_slack);
-    match call.answer {
+    match &call.answer {
         Answer::Failed { .. } => None,
         // A completed write was proposed before its response arrived.
         Answer::Done { .. } | Answer::Rejected { .. } => Some(call.ended),
         Answer::Unknown { .. } if may_be_delayed(input, call, until) => Some(RunNanos::MAX),
+        Answer::Unknown { reason } if call.request_id.is_none() && reason == Reason::LeaderChanged.name() => {
+            Some(until.min(call.ended + ns(input.options.late_slack)))
+        }
         Answer::Unknown { .. } => Some(until),
     }
 }
