@@ -60,20 +60,22 @@ fn response(
     outcomes: Vec<Renewed>,
     last: &mut LastHeader,
 ) -> raw::RenewResponse {
+    // The response is stale unless a quorum has confirmed it, which takes at least one committed renewal.
+    let is_confirmed = !outcomes.is_empty() && outcomes.iter().all(|outcome| matches!(outcome, Renewed::Known(_)));
+    let freshness = if is_confirmed {
+        Freshness::Linearizable
+    } else {
+        Freshness::Stale(node.age())
+    };
     let mut outcomes = outcomes.into_iter();
     let mut min_ttl = None;
-    // A response with unconfirmed renewals is marked stale, because no quorum has confirmed it.
-    let mut freshness = Freshness::Linearizable;
     let mut results = Vec::with_capacity(renew.requested_ids.len());
     for (id, &lease_id) in renew.lease_ids.iter().zip(&renew.requested_ids) {
         let renewal = match id {
             None => Some(RenewalOutcome::NotFound),
             Some(_) => match outcomes.next() {
                 Some(Renewed::Known(renewal)) => Some(renewal),
-                Some(Renewed::Unconfirmed) | None => {
-                    freshness = Freshness::Stale(node.age());
-                    None
-                }
+                Some(Renewed::Unconfirmed) | None => None,
             },
         };
         if let Some(RenewalOutcome::Renewed { ttl, .. }) = renewal {

@@ -67,7 +67,7 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
             if state.revision() != token.revision {
                 return Err(page_expired());
             }
-            // Later pages inherit the first page's consistency. The age of a pinned state isn't tracked.
+            // The token guarantees that the first page had the same consistency. A pinned state's age isn't tracked.
             let freshness = match request.read.consistency {
                 Consistency::Linearizable => Freshness::Linearizable,
                 Consistency::Stale { .. } => Freshness::Stale(None),

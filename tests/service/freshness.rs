@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use roster::wire::v1::{
-    GetRequest, Position, WatchRequest, registry_client::RegistryClient, watch_request::Start, watch_response::Kind,
+    GetRequest, Position, RenewRequest, WatchRequest, registry_client::RegistryClient, watch_request::Start,
+    watch_response::Kind,
 };
 use tokio::time::Instant;
 use tonic::{Request, transport::Channel};
@@ -213,5 +214,16 @@ async fn watch_resumed_at_lagging_node_repeats_no_changes() {
         if message.position.is_some_and(|position| position.revision >= later) {
             break;
         }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewal_without_valid_ids_is_marked_stale() {
+    let cluster = Cluster::start(1).await;
+    let mut leases = cluster.nodes[0].leases().await;
+    for lease_ids in [vec![], vec![0]] {
+        let response = leases.renew(RenewRequest { seq: 0, lease_ids }).await;
+        let header = response.expect("the node responds").into_inner().header;
+        assert!(header.expect("the response has a header").stale, "no quorum was asked");
     }
 }

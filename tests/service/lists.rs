@@ -6,9 +6,9 @@ use roster::wire::{
     Reason, WriteOutcome,
     v1::{
         BatchRegisterRequest, GetLeaseRequest, GetStateHashRequest, GrantLeaseRequest, InstanceKey, ListLeasesRequest,
-        ListNamespacesRequest, ListRequest, ListServicesRequest, RegisterRequest,
+        ListNamespacesRequest, ListRequest, ListServicesRequest, ReadOptions, RegisterRequest,
         batch_register_request::Hold as BatchHold, cluster_client::ClusterClient, leases_client::LeasesClient,
-        registry_client::RegistryClient,
+        read_options::Consistency, registry_client::RegistryClient,
     },
 };
 use tonic::transport::Channel;
@@ -199,6 +199,41 @@ async fn all_leases(client: &mut LeasesClient<Channel>) -> Vec<i64> {
             return leases;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn later_page_cannot_change_read_options() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.nodes[0].registry().await;
+    for id in ["a", "b"] {
+        put(&mut client, record("web", id, 0)).await;
+    }
+    let page = |read, page_token: &str| ListRequest {
+        selector: Some(of("web")),
+        read,
+        page_size: 1,
+        page_token: page_token.into(),
+    };
+    let stale = ReadOptions {
+        consistency: Consistency::Stale.into(),
+        ..ReadOptions::default()
+    };
+    let first = client.list(page(Some(stale), "")).await.expect("the list succeeds");
+    let token = first.into_inner().next_page_token;
+    let newer = ReadOptions {
+        min_revision: 3,
+        ..stale
+    };
+    let younger = ReadOptions {
+        max_age: Some(proto_duration(Duration::from_secs(1))),
+        ..stale
+    };
+    for read in [None, Some(newer), Some(younger)] {
+        let rejected = client.list(page(read, &token)).await.expect_err("the options differ");
+        assert_eq!(error_detail(&rejected).violations[0].0, "page_token");
+    }
+    let second = client.list(page(Some(stale), &token)).await.expect("the list succeeds");
+    assert!(second.into_inner().header.expect("the response has a header").stale);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,6 +40,21 @@ pub struct ReadOptions {
     pub min_revision: Option<Revision>,
 }
 
+impl ReadOptions {
+    fn append_to_hash(self, hash: u32) -> u32 {
+        let (is_stale, max_age) = match self.consistency {
+            Consistency::Linearizable => (false, None),
+            Consistency::Stale { max_age } => (true, max_age),
+        };
+        let fields = [
+            is_stale.into(),
+            max_age.map_or(u128::MAX, |max_age| max_age.as_nanos()),
+            self.min_revision.unwrap_or_default().0.into(),
+        ];
+        crc32c::crc32c_append(hash, fields.map(u128::to_be_bytes).as_flattened())
+    }
+}
+
 /// A request for one page of a list whose elements are sorted by `C`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageRequest<C> {
@@ -144,6 +159,8 @@ impl Validator {
     ) -> Option<PageRequest<C>> {
         let root = Path::Root;
         let read = self.read_options(read);
+        // Later pages are only as fresh as the first one, so a token is valid only with the same read options.
+        let request_hash = read.map_or(request_hash, |read| read.append_to_hash(request_hash));
         let size = match usize::try_from(size) {
             Ok(0) => Some(PAGE_DEFAULT),
             Ok(size) if size <= PAGE_MAX => Some(size),
