@@ -321,7 +321,8 @@ mod tests {
     fn invalid_members_are_rejected_and_not_stored() {
         let long = "x".repeat(100_000);
         let cases = [
-            (vec![info(0, "n1")], "members[0].node_id: must not be 0"),
+            (vec![info(0, "n1")], "members[0].node_id: must be 1"),
+            (vec![info(u64::MAX, "n1")], "members[0].node_id: must be 1"),
             (vec![info(1, "n1"), info(1, "n2")], "members[1].node_id: "),
             (vec![info(1, "n1"), info(2, "n1")], "members[1].name: "),
             (vec![info(1, "n 1")], "members[0].name: "),
@@ -380,7 +381,7 @@ mod tests {
         let (bootstrap, _directory) = empty_node("n2");
         accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
         accept(&bootstrap, vec![info(1, "n1"), info(2, "n2")]).unwrap();
-        let problem = accept(&bootstrap, vec![info(2, "n1"), info(1, "n2")]).unwrap_err();
+        let problem = accept(&bootstrap, vec![info(1, "n2"), info(2, "n1")]).unwrap_err();
         assert_eq!(problem, "this node has id 2, not 1");
     }
 

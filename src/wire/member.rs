@@ -40,7 +40,7 @@ pub fn member_to_node_info(member: &Member) -> internal::NodeInfo {
     }
 }
 
-/// Decodes the members of a new cluster, which are all voters.
+/// Decodes the members of a new cluster, which are all voters and are numbered from 1.
 pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<Member>, FieldErrors> {
     Validator::run(|validator| {
         let path = Path::Root.field("members");
@@ -51,12 +51,13 @@ pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<
             );
             return validator.reject(&path, problem);
         }
-        let (mut ids, mut names) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
         let mut members = Vec::with_capacity(infos.len());
         for (index, info) in infos.into_iter().enumerate() {
             let path = path.item(index);
-            if !ids.insert(info.node_id) {
-                validator.reject::<()>(&path.field("node_id"), "duplicates another member's id");
+            let position = index as u64 + 1;
+            if info.node_id != position {
+                validator.reject::<()>(&path.field("node_id"), format_args!("must be {position}"));
             }
             if !names.insert(info.name.clone()) {
                 validator.reject::<()>(&path.field("name"), "duplicates another member's name");
@@ -78,9 +79,6 @@ pub fn position_to_proto(position: Position) -> v1::Position {
 
 impl Validator {
     fn member(&mut self, path: &Path<'_>, info: internal::NodeInfo) -> Option<Member> {
-        if info.node_id == 0 {
-            self.reject::<()>(&path.field("node_id"), "must not be 0");
-        }
         let name = self.accept(&path.field("name"), NodeName::parse(&info.name));
         let peer_address = self.non_empty_text(&path.field("peer_address"), info.peer_address, HOST_PORT_MAX_BYTES);
         let client_address = self.text(&path.field("client_address"), info.client_address, HOST_PORT_MAX_BYTES);

@@ -478,9 +478,9 @@ proptest! {
     }
 
     #[test]
-    fn members_round_trip(node_id in 1..u64::MAX, name in name(), peer in word(), client in word()) {
+    fn members_round_trip(name in name(), peer in word(), client in word()) {
         let name = NodeName::parse(&name).unwrap();
-        let input = Member { node_id: NodeId(node_id), name, peer_address: peer, client_address: client, voter: true };
+        let input = Member { node_id: NodeId(1), name, peer_address: peer, client_address: client, voter: true };
         let info = member::member_to_node_info(&input);
         prop_assert_eq!(member::initial_members_from_proto(vec![info]).unwrap(), [input]);
     }
