@@ -103,10 +103,13 @@ impl Acknowledgements {
     }
 
     /// Handles a log conflict that a peer reported in `term`. Quarantines the peer and returns true if it had already
-    /// acknowledged the conflicting index.
+    /// acknowledged the conflicting index. Ignores a conflict from an earlier term: the peer may have caught up since.
     pub(super) fn report_conflict(&self, peer: NodeId, term: u64, conflict: LogId) -> bool {
         let mut inner = self.0.lock();
-        let matched = inner.matched.get(&peer.0).filter(|_| term == inner.term);
+        if term != inner.term {
+            return false;
+        }
+        let matched = inner.matched.get(&peer.0);
         let last_ack = matched.max(inner.committed_acks.get(&peer.0)).copied();
         let Some(last_ack) = last_ack.filter(|ack| conflict.index() <= ack.index()) else {
             return false;
@@ -234,6 +237,16 @@ mod tests {
             "the entry wasn't committed and may have been replaced"
         );
         acks.record_ack(PEER, 2, log_id(2, 5));
+        assert!(!acks.report_conflict(PEER, 1, log_id(1, 5)));
+        assert!(!acks.is_quarantined(PEER));
+    }
+
+    #[test]
+    fn late_conflict_does_not_quarantine_healthy_peer() {
+        let acks = Acknowledgements::default();
+        acks.record_leadership(1, None);
+        acks.record_leadership(2, Some(log_id(2, 6)));
+        acks.record_ack(PEER, 2, log_id(2, 6));
         assert!(!acks.report_conflict(PEER, 1, log_id(1, 5)));
         assert!(!acks.is_quarantined(PEER));
     }
