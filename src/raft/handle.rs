@@ -1,6 +1,6 @@
 //! The handle through which other modules use Raft.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
 use openraft::{
@@ -135,12 +135,14 @@ impl Raft {
             disks: Arc::new(Disks::new(options.timings.liveness_timeout())),
         };
         let (config, format) = (options::config(&options)?, options.format);
-        let state_machine = StateMachine::new(hub.clone(), snapshots.clone(), log.clone(), progress.clone(), format);
-        let core = Core::new(node_id.0, config, network.clone(), log.clone(), state_machine).await;
-        let core = core.map_err(|error| match options.fatal.reason() {
+        let restore_error = |error: &dyn Display| match options.fatal.reason() {
             Some(reason) => StartError::Fatal(reason),
             None => StartError::Restore(error.to_string()),
-        })?;
+        };
+        let mut machine = StateMachine::new(hub.clone(), snapshots.clone(), log.clone(), progress.clone(), format);
+        machine.restore().await.map_err(|error| restore_error(&error))?;
+        let core = Core::new(node_id.0, config, network.clone(), log.clone(), machine).await;
+        let core = core.map_err(|error| restore_error(&error))?;
         wait_for_members(&core).await?;
 
         let (leadership_sender, leadership) = watch::channel(Leadership::default());

@@ -4,12 +4,12 @@
 //! Each batch of entries is applied and published before its responses are sent. A caller that has received its
 //! response therefore sees its write in every read on this node.
 
-use std::{io, path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, pin::pin, sync::Arc};
 
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future::join};
 use openraft::{
-    EntryPayload, OptionalSend,
-    storage::{ApplyResponder, EntryResponder, RaftStateMachine},
+    EntryPayload, LogIdOptionExt as _, OptionalSend, RaftLogReader as _,
+    storage::{ApplyResponder, EntryResponder, RaftLogStorage as _, RaftStateMachine},
 };
 
 use super::{
@@ -61,8 +61,7 @@ struct Batch {
 }
 
 impl StateMachine {
-    /// Creates an empty state machine. openraft restores it from the latest snapshot and the log before it does
-    /// anything else.
+    /// Creates an empty state machine. Call [`StateMachine::restore`] next.
     pub(super) fn new(
         hub: Arc<Hub>,
         snapshots: SnapshotStore,
@@ -81,6 +80,86 @@ impl StateMachine {
             progress,
             format,
         }
+    }
+
+    /// Restores the state from the latest snapshot and the committed part of the log.
+    ///
+    /// openraft would do this too, but it replays the log in small batches without reading ahead. It also publishes the
+    /// snapshot's state first, which forces the replay to copy most of that state.
+    pub(super) async fn restore(&mut self) -> io::Result<()> {
+        let mut log = self.log.clone();
+        let snapshot = self.get_current_snapshot().await?;
+        let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
+        let end = log.read_committed().await?.max(covered).next_index();
+        let entries = log.entries_stream(covered.next_index()..end).await;
+        let mut entries = pin!(entries.map_ok(|entry| (entry, None)).peekable());
+        if let Some(Snapshot { meta, snapshot }) = snapshot {
+            let (loaded, _) = join(self.load_snapshot(&meta, snapshot), entries.as_mut().peek()).await;
+            loaded?;
+            self.hub.start_history_at(self.registry.state().revision());
+        }
+        if let Some(covered) = covered {
+            self.progress
+                .set_applied(covered.index(), || self.registry.state().clone());
+        }
+        let batch = Batch {
+            last: covered,
+            ..Batch::default()
+        };
+        self.apply_all(batch, entries).await
+    }
+
+    /// Replaces the state with that of a snapshot, without publishing it.
+    async fn load_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let fatal = self.log.fatal.clone();
+        let (file, mut state) = blocking::run(move || snapshot.install(&fatal)).await??;
+        self.check_format(&state)?;
+        tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
+
+        state.supersede(self.registry.state());
+        self.registry = Registry::from_state(state);
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        self.progress.observe(&mut self.registry);
+        self.progress.snapshot_started(self.registry.state().instance_count());
+        self.progress.snapshot_built(file.size_bytes);
+        self.current_snapshot = Some((meta.clone(), file.path));
+        Ok(())
+    }
+
+    /// Applies entries and publishes them in batches, starting with `batch`.
+    async fn apply_all(
+        &mut self,
+        mut batch: Batch,
+        entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
+    ) -> io::Result<()> {
+        let mut entries = entries.ready_chunks(BATCH_MAX_ENTRIES);
+        while let Some(ready) = entries.next().await {
+            let catching_up = ready.len() == BATCH_MAX_ENTRIES;
+            for entry in ready {
+                // On failure, still publish the entries that were already applied.
+                if let Err(error) = entry.and_then(|entry| self.apply_one(entry, &mut batch)) {
+                    // Readers must not see a state whose format this node doesn't support.
+                    if self.check_format(self.registry.state()).is_ok() {
+                        self.publish(&mut batch);
+                    }
+                    return Err(error);
+                }
+                let changes_max = if batch.responses.is_empty() && catching_up {
+                    CATCH_UP_MAX_CHANGES
+                } else {
+                    BATCH_MAX_CHANGES
+                };
+                if batch.changes.len() >= changes_max {
+                    self.publish(&mut batch);
+                }
+            }
+            if !catching_up || !batch.responses.is_empty() {
+                self.publish(&mut batch);
+            }
+        }
+        self.publish(&mut batch);
+        Ok(())
     }
 
     /// Returns an error and stops the node if it doesn't support the format of `state`.
@@ -155,34 +234,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut entries = entries.ready_chunks(BATCH_MAX_ENTRIES);
-        let mut batch = Batch::default();
-        while let Some(ready) = entries.next().await {
-            let catching_up = ready.len() == BATCH_MAX_ENTRIES;
-            for entry in ready {
-                // On failure, still publish the entries that were already applied.
-                if let Err(error) = entry.and_then(|entry| self.apply_one(entry, &mut batch)) {
-                    // Readers must not see a state whose format this node doesn't support.
-                    if self.check_format(self.registry.state()).is_ok() {
-                        self.publish(&mut batch);
-                    }
-                    return Err(error);
-                }
-                let changes_max = if batch.responses.is_empty() && catching_up {
-                    CATCH_UP_MAX_CHANGES
-                } else {
-                    BATCH_MAX_CHANGES
-                };
-                if batch.changes.len() >= changes_max {
-                    self.publish(&mut batch);
-                }
-            }
-            if !catching_up || !batch.responses.is_empty() {
-                self.publish(&mut batch);
-            }
-        }
-        self.publish(&mut batch);
-        Ok(())
+        self.apply_all(Batch::default(), entries).await
     }
 
     async fn get_snapshot_builder(&mut self) -> Builder {
@@ -204,22 +256,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         // openraft may have truncated conflicting entries before this call. Make that durable first, so that the disk
         // never contains the snapshot together with entries that contradict it.
         self.log.sync().await?;
-        let fatal = self.log.fatal.clone();
-        let (file, mut state) = blocking::run(move || snapshot.install(&fatal)).await??;
-        self.check_format(&state)?;
-        tracing::info!(index = file.index, revision = state.revision().0, "snapshot installed");
-
-        state.supersede(self.registry.state());
-        self.registry = Registry::from_state(state.clone());
-        self.applied = meta.last_log_id;
-        self.membership = meta.last_membership.clone();
-        self.progress.observe(&mut self.registry);
-        self.progress.snapshot_started(state.instance_count());
-        self.progress.snapshot_built(file.size_bytes);
-        self.current_snapshot = Some((meta.clone(), file.path));
+        self.load_snapshot(meta, snapshot).await?;
         let index = meta.last_log_id.map_or(0, |last| last.index());
-        self.hub.replace(state.clone(), LogIndex(index));
-        self.progress.set_applied(index, || state);
+        self.hub.replace(self.registry.state().clone(), LogIndex(index));
+        self.progress.set_applied(index, || self.registry.state().clone());
         Ok(())
     }
 

@@ -127,6 +127,11 @@ impl Hub {
         self.finish_publish(inner, View { state, applied }, to_wake);
     }
 
+    /// Starts the history at the revision of a restored snapshot. Must be called before anything is published.
+    pub fn start_history_at(&self, revision: Revision) {
+        self.inner.lock().history.restart(revision);
+    }
+
     /// Publishes an installed snapshot. Resets the history and delivers the diff to open watches as one watch step.
     pub fn replace(&self, state: State, applied: LogIndex) {
         let previous = self.view();
