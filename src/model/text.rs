@@ -3,10 +3,7 @@
 //! Most records have few tags and metadata entries, so both are sorted slices. A B-tree would allocate space for eleven
 //! elements even to store just one.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Deref,
-};
+use std::ops::Deref;
 
 /// A string that stores up to 15 bytes inline. Clones of longer strings share one allocation.
 pub type Text = ecow::EcoString;
@@ -25,8 +22,10 @@ impl Deref for Tags {
 
 impl<T: Into<Text>> FromIterator<T> for Tags {
     fn from_iter<I: IntoIterator<Item = T>>(tags: I) -> Self {
-        let sorted: BTreeSet<Text> = tags.into_iter().map(T::into).collect();
-        Self(sorted.into_iter().collect())
+        let mut tags: Vec<Text> = tags.into_iter().map(T::into).collect();
+        tags.sort_unstable();
+        tags.dedup();
+        Self(tags.into())
     }
 }
 
@@ -54,9 +53,13 @@ impl Deref for Metadata {
 impl<K: Into<Text>, V: Into<Text>> FromIterator<(K, V)> for Metadata {
     /// Collects entries. If a key occurs several times, its last value wins.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
-        let mut sorted = BTreeMap::new();
-        sorted.extend(entries.into_iter().map(|(key, value)| (key.into(), value.into())));
-        Self(sorted.into_iter().collect())
+        let entries = entries.into_iter().map(|(key, value)| (key.into(), value.into()));
+        let mut entries: Vec<(Text, Text)> = entries.collect();
+        // The sort is stable, and `dedup_by` keeps the first of equal keys.
+        entries.reverse();
+        entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+        entries.dedup_by(|(a, _), (b, _)| a == b);
+        Self(entries.into())
     }
 }
 

@@ -77,9 +77,10 @@ pub(super) struct Requests {
     first_seq: u64,
 }
 
-/// An index of requests by id. It is derived from [`Requests`], so it isn't part of the state.
+/// An index of requests by id. It is derived from [`Requests`], so it isn't part of the state. The ids are
+/// already SHA-256 hashes, so a fast hash function with a random seed is enough.
 #[derive(Debug, Default)]
-pub(super) struct RequestIndex(HashMap<RequestId, u64>);
+pub(super) struct RequestIndex(HashMap<RequestId, u64, foldhash::fast::RandomState>);
 
 impl Requests {
     pub(super) fn iter(&self) -> impl Iterator<Item = &DedupEntry> {
