@@ -185,9 +185,10 @@ impl Database {
 
     /// Deletes the files that contain only entries before `end`. The purge of these entries must be durable.
     pub(super) fn delete_files_before(&self, end: u64) -> Result<(), StorageError> {
-        let result = self
-            .db
-            .delete_file_in_range_cf(self.log(), encoding::log_key(0), encoding::log_key(end));
+        let Some(last) = end.checked_sub(1) else { return Ok(()) };
+        // Unlike other ranges in RocksDB, this one includes its end.
+        let (first, last) = (encoding::log_key(0), encoding::log_key(last));
+        let result = self.db.delete_file_in_range_cf(self.log(), first, last);
         result.map_err(|error| self.error("delete purged files in", error))
     }
 

@@ -418,6 +418,29 @@ fn purge_frees_disk_space() {
 }
 
 #[test]
+fn purge_keeps_table_that_ends_at_first_kept_entry() {
+    const ENTRIES: u64 = 24;
+    // Each entry fills the write buffer, so it gets a table file of its own.
+    let entry = |index| incompressible_entry(index, SMALL_LIMITS.write_buffer_bytes);
+    let template = tempfile::tempdir().unwrap();
+    let log = open_with(template.path(), SMALL_LIMITS);
+    for index in 0..ENTRIES {
+        append(&log, vec![entry(index)]).unwrap();
+    }
+    for last_purged in 0..ENTRIES / 2 {
+        let copy = crash(template.path());
+        let purged = open_with(copy.path(), SMALL_LIMITS);
+        purged
+            .purge_through(last_purged, Bytes::from_static(b"purged"))
+            .unwrap();
+        purged.flush_and_close().unwrap();
+        drop(purged);
+        let kept: Vec<_> = (last_purged + 1..ENTRIES).map(entry).collect();
+        assert!(read_all(&open(copy.path())) == kept, "purged through {last_purged}");
+    }
+}
+
+#[test]
 fn log_matches_map_after_random_writes() {
     for seed in 0..8 {
         println!("seed {seed}");
