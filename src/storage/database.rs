@@ -36,6 +36,8 @@ const INFO_LOGS_MAX: usize = 4;
 const MANIFEST_MAX_BYTES: usize = 4 << 20;
 /// Table files are synced in increments of this many bytes. One large sync at the end would stall log fsyncs.
 const TABLE_BYTES_PER_SYNC: u64 = 1 << 20;
+/// The number of uncompacted table files at which RocksDB stalls writes. A full disk stops them long before that.
+const LEVEL_ZERO_FILES_MAX: i32 = 1 << 20;
 
 /// An open database.
 pub(super) struct Database {
@@ -90,6 +92,12 @@ fn column_family(name: &str, write_buffer_bytes: usize) -> ColumnFamilyDescripto
     options.set_max_write_buffer_number(3);
     // Make each flush produce one table file, which a purge can later delete whole.
     options.set_target_file_size_base(write_buffer_bytes as u64);
+    // Never make writes wait for compactions. On a nearly full disk, those keep failing, and the node would mistake the
+    // stalled write for a hung disk.
+    options.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_FILES_MAX);
+    options.set_level_zero_stop_writes_trigger(LEVEL_ZERO_FILES_MAX);
+    options.set_soft_pending_compaction_bytes_limit(0);
+    options.set_hard_pending_compaction_bytes_limit(0);
     ColumnFamilyDescriptor::new(name, options)
 }
 
@@ -292,5 +300,37 @@ impl Batch<'_> {
     pub(super) fn put_marker(&mut self, key: [u8; 1], bytes: &[u8]) {
         encoding::encode(&mut self.buffer, &key, bytes);
         self.batch.put(key, &self.buffer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::mpsc, thread, time::Duration};
+
+    use rocksdb::Env;
+
+    use super::*;
+
+    #[test]
+    fn writes_continue_while_compactions_cannot_run() {
+        let directory = tempfile::tempdir().unwrap();
+        let database = Database::open(directory.path(), 64 << 10, false).unwrap();
+        let mut env = Env::new().unwrap();
+        env.set_low_priority_background_threads(0);
+        let (done, is_done) = mpsc::channel();
+        let writer = thread::spawn(move || {
+            // By default, RocksDB stops writes at 36 files.
+            for index in 0..50 {
+                let (mut batch, bytes) = (database.batch(0), Bytes::from_static(b"entry"));
+                batch.put(&RawEntry { index, bytes });
+                database.write(batch, false).unwrap();
+                database.db.flush_cf(database.log()).unwrap();
+            }
+            done.send(()).unwrap();
+        });
+        let result = is_done.recv_timeout(Duration::from_secs(30));
+        env.set_low_priority_background_threads(1);
+        writer.join().unwrap();
+        result.expect("writes don't wait for compactions");
     }
 }
