@@ -51,6 +51,8 @@ struct LogGrowth {
     in_progress: Option<Counters>,
     last_snapshot_bytes: u64,
     last_snapshot: Counters,
+    /// The size of the leader's snapshot if it didn't fit on the disk, until this node catches up. Otherwise 0.
+    rejected_snapshot_bytes: u64,
     low_space: bool,
     /// The end of the backoff after a snapshot ran out of disk space.
     not_before: Option<Instant>,
@@ -184,6 +186,7 @@ impl ApplyProgress {
         growth.current.log_bytes += log_bytes as u64;
         growth.current.renewals += renewals as u64;
         growth.current.instances = instances;
+        growth.rejected_snapshot_bytes = 0;
         self.notify_if_due(&growth);
     }
 
@@ -198,7 +201,7 @@ impl ApplyProgress {
     /// Records that a snapshot of this size was completed.
     pub(super) fn snapshot_built(&self, bytes: u64) {
         let mut growth = self.growth.lock();
-        growth.last_snapshot_bytes = bytes;
+        (growth.last_snapshot_bytes, growth.rejected_snapshot_bytes) = (bytes, 0);
         if let Some(counters) = growth.in_progress.take() {
             growth.last_snapshot = counters;
         }
@@ -215,11 +218,18 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Returns a rough upper bound on the next snapshot's size: the last snapshot plus the log written since.
+    /// Records that the leader's snapshot didn't fit on the disk.
+    pub(super) fn snapshot_rejected(&self, bytes: u64) {
+        self.growth.lock().rejected_snapshot_bytes = bytes;
+    }
+
+    /// Returns a rough upper bound on the next snapshot's size: the last snapshot plus the log written since, or the
+    /// leader's snapshot if this node needs it and has no space for it.
     pub(super) fn next_snapshot_bytes(&self) -> u64 {
         let growth = self.growth.lock();
         let in_progress = growth.in_progress.map_or(0, |counters| counters.log_bytes);
-        growth.last_snapshot_bytes + growth.current.log_bytes + in_progress
+        let own_bytes = growth.last_snapshot_bytes + growth.current.log_bytes + in_progress;
+        own_bytes.max(growth.rejected_snapshot_bytes)
     }
 
     /// Sets whether disk space is low, which lowers the snapshot threshold.
@@ -399,5 +409,18 @@ mod tests {
         assert!(register_waiter(&progress, 1_000).is_none());
         drop(waiters);
         assert!(register_waiter(&progress, 1_000).is_some());
+    }
+
+    #[test]
+    fn rejected_snapshot_counts_until_node_catches_up() {
+        let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
+        progress.snapshot_rejected(500);
+        assert_eq!(progress.next_snapshot_bytes(), 500);
+        progress.record_growth(10, 0, 1);
+        assert_eq!(progress.next_snapshot_bytes(), 10, "a new leader sent entries instead");
+        progress.snapshot_rejected(500);
+        progress.snapshot_started(1);
+        progress.snapshot_built(300);
+        assert_eq!(progress.next_snapshot_bytes(), 300, "a smaller snapshot was installed");
     }
 }
