@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::{task::JoinHandle, time::Instant};
 
 use crate::{node::Node, raft::Fatal, telemetry};
 
@@ -53,20 +53,23 @@ impl StallDetector {
 pub(super) async fn monitor(node: Node, fatal: Fatal) {
     let stop = node.stopping();
     let mut detector = StallDetector::new(Instant::now());
-    let mut has_transferred = false;
+    let mut transfer: Option<JoinHandle<bool>> = None;
     loop {
         let stalled_for = detector.check(node.proposer_iterations(), Instant::now());
         if stalled_for > EXIT_AFTER {
             break;
         }
         if stalled_for <= TRANSFER_AFTER {
-            has_transferred = false;
-        } else if !std::mem::replace(&mut has_transferred, true) {
-            tracing::error!("the threads that serve clients are unresponsive: transferring leadership");
-            tokio::spawn({
-                let raft = node.raft().clone();
-                async move { raft.transfer_leadership(TRANSFER_TIMEOUT).await }
-            });
+            transfer = None;
+        } else if transfer.as_ref().is_none_or(JoinHandle::is_finished) {
+            if transfer.is_none() {
+                tracing::error!("the threads that serve clients are unresponsive: transferring leadership");
+            }
+            // Keep trying: a transfer can fail, and a stalled follower can still be elected.
+            let raft = node.raft().clone();
+            transfer = Some(tokio::spawn(
+                async move { raft.transfer_leadership(TRANSFER_TIMEOUT).await },
+            ));
         }
         tokio::select! {
             () = stop.cancelled() => return,
