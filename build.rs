@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let mut server = tonic_prost_build::configure()
         .build_client(false)
-        .codec_path("crate::wire::codec::ResponseCodec")
+        .codec_path("crate::wire::codec::ServerCodec")
         .out_dir(served)
         .extern_path(".google.rpc.Status", "::tonic_types::Status")
         // This type lets watchers share encoded changes.

@@ -3,15 +3,12 @@
 //! Names are in lowerCamelCase, 64-bit numbers are strings, enum values are names, and durations and timestamps have
 //! their standard form. An optional field that isn't set is `null`, so that scripts can rely on every key existing.
 
-use std::{borrow::Cow, collections::BTreeMap, sync::LazyLock};
+use std::{borrow::Cow, collections::BTreeMap};
 
-use prost_reflect::{DescriptorPool, DynamicMessage, Kind, ReflectMessage as _, Value};
+use prost_reflect::{DynamicMessage, Kind, ReflectMessage as _, Value};
 use serde::{Serialize, Serializer, ser::Error as _};
 
-use crate::wire::DESCRIPTOR_SET;
-
-static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR_SET).expect("the build generates a valid descriptor set"));
+use crate::wire::message_descriptor;
 
 /// A serializable Protobuf value with its type. Needed because prost-reflect's own serializer omits unset fields and
 /// doesn't sort maps.
@@ -19,8 +16,7 @@ pub(super) struct Json<'a>(Cow<'a, Value>, Kind);
 
 impl Json<'_> {
     pub(super) fn new<M: prost::Name>(message: &M) -> Self {
-        let descriptor = POOL.get_message_by_name(&M::full_name());
-        let mut dynamic = DynamicMessage::new(descriptor.expect("the API defines the message"));
+        let mut dynamic = DynamicMessage::new(message_descriptor::<M>());
         dynamic.transcode_from(message).expect("the descriptor matches");
         let kind = Kind::Message(dynamic.descriptor());
         Self(Cow::Owned(Value::Message(dynamic)), kind)

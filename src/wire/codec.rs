@@ -1,17 +1,24 @@
-//! A gRPC codec that preallocates buffer space for each response.
+//! The server's gRPC codec. It rejects writes with unknown fields, and preallocates buffer space for each response.
+//!
+//! An unknown field in a write may be a condition or data from a newer release, so it must not be dropped (ADR 16).
 //!
 //! tonic's own codec starts with 8 KiB for every response and grows the buffer while it writes. Large responses, such
 //! as lists and batches of watch changes, are then copied as the buffer grows, and small ones waste most of the 8 KiB.
 
 use std::marker::PhantomData;
 
-use bytes::BufMut as _;
-use prost::Message;
+use bytes::{Buf as _, BufMut as _};
+use prost::{
+    Message, Name,
+    encoding::{DecodeContext, decode_key, decode_varint, skip_field},
+};
+use prost_reflect::{Kind, MessageDescriptor};
 use tonic::{
     Status,
-    codec::{BufferSettings, Codec, EncodeBuf, Encoder},
+    codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
-use tonic_prost::ProstDecoder;
+
+use super::{ApiError, Reason, WriteOutcome, message_descriptor};
 
 /// The initial buffer size, large enough for most requests and responses.
 const INITIAL_BUFFER_BYTES: usize = 1024;
@@ -22,28 +29,77 @@ const YIELD_BYTES: usize = 32 * 1024;
 
 /// A codec that encodes `T` and decodes `U`.
 #[derive(Clone, Debug, Default)]
-pub struct ResponseCodec<T, U>(PhantomData<(T, U)>);
+pub struct ServerCodec<T, U>(PhantomData<(T, U)>);
 
-impl<T, U> Codec for ResponseCodec<T, U>
+impl<T, U> Codec for ServerCodec<T, U>
 where
     T: Message + Send + 'static,
-    U: Message + Default + Send + 'static,
+    U: Name + Default + Send + 'static,
 {
     type Encode = T;
     type Decode = U;
     type Encoder = Self;
-    type Decoder = ProstDecoder<U>;
+    type Decoder = Self;
 
     fn encoder(&mut self) -> Self::Encoder {
         Self(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES))
+        Self(PhantomData)
     }
 }
 
-impl<T: Message, U> Encoder for ResponseCodec<T, U> {
+impl<T, U: Name + Default> Decoder for ServerCodec<T, U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        decode_request(&buf.copy_to_bytes(buf.remaining())).map(Some)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_BYTES)
+    }
+}
+
+fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
+    let request = U::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+    // Dropped fields change the length. So do valid encodings that differ from prost's, which is why a scan follows.
+    if request.encoded_len() == bytes.len() {
+        return Ok(request);
+    }
+    let descriptor = message_descriptor::<U>();
+    let is_write = descriptor.get_field_by_name("request_id").is_some();
+    let Some((message, number)) = is_write.then(|| find_unknown_field(&descriptor, bytes)).flatten() else {
+        return Ok(request);
+    };
+    let (name, version) = (message.full_name(), env!("CARGO_PKG_VERSION"));
+    let problem =
+        format!("field {number} of {name} is unknown to version {version}: upgrade all nodes, or leave it unset");
+    let mut error = ApiError::new(Reason::FormatNotActive, problem);
+    error.outcome = Some(WriteOutcome::NotApplied);
+    Err(error.into_status())
+}
+
+/// Returns the message type and the number of the first unknown field in `bytes`, which must be a valid message.
+fn find_unknown_field(message: &MessageDescriptor, mut bytes: &[u8]) -> Option<(MessageDescriptor, u32)> {
+    while let Ok((number, wire_type)) = decode_key(&mut bytes) {
+        match message.get_field(number).map(|field| field.kind()) {
+            None => return Some((message.clone(), number)),
+            Some(Kind::Message(nested)) => {
+                let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+                if let Some(unknown) = find_unknown_field(&nested, bytes.split_off(..length)?) {
+                    return Some(unknown);
+                }
+            }
+            Some(_) => skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?,
+        }
+    }
+    None
+}
+
+impl<T: Message, U> Encoder for ServerCodec<T, U> {
     type Item = T;
     type Error = Status;
 
@@ -71,7 +127,7 @@ mod tests {
     use tonic::codec::{EncodeBody, SingleMessageCompressionOverride};
 
     use super::*;
-    use crate::wire::raw::GetResponse;
+    use crate::wire::{raw::GetResponse, v1};
 
     fn response(bytes: usize) -> GetResponse {
         let fill_byte = u8::try_from(bytes % 251).unwrap();
@@ -84,7 +140,7 @@ mod tests {
     /// Returns the bytes that a server sends for these responses.
     fn encode_body(responses: &[GetResponse]) -> Vec<u8> {
         let source = stream::iter(responses.iter().cloned().map(Ok));
-        let encoder = ResponseCodec::<GetResponse, ()>::default().encoder();
+        let encoder = ServerCodec::<GetResponse, v1::GetRequest>::default().encoder();
         let unlimited = Some(usize::MAX);
         let body = EncodeBody::new_server(
             encoder,
@@ -133,5 +189,36 @@ mod tests {
             let body = encode_body(std::slice::from_ref(&response));
             assert_eq!(body.len(), response.encoded_len() + 5);
         }
+    }
+
+    /// An instance key with the service "s", and field 15, which doesn't exist.
+    const KEY_WITH_UNKNOWN_FIELD: [u8; 7] = [0x0a, 5, 0x12, 1, b's', 0x78, 1];
+
+    #[test]
+    fn write_with_unknown_field_is_rejected() {
+        for (bytes, expected) in [
+            (&[0x78, 1][..], "field 15 of roster.v1.DeregisterRequest"),
+            (&KEY_WITH_UNKNOWN_FIELD, "field 15 of roster.v1.InstanceKey"),
+        ] {
+            let status = decode_request::<v1::DeregisterRequest>(bytes).unwrap_err();
+            let error = ApiError::from_status(&status).unwrap();
+            assert_eq!(error.reason, Reason::FormatNotActive);
+            assert_eq!(error.outcome, Some(WriteOutcome::NotApplied));
+            assert!(status.message().starts_with(expected), "{status}");
+        }
+    }
+
+    #[test]
+    fn write_with_explicit_defaults_is_accepted() {
+        // An instance whose metadata has the key "k" with an explicit empty value, as Go and C++ encode it.
+        let bytes = [0x0a, 7, 0x4a, 5, 0x0a, 1, b'k', 0x12, 0];
+        let request = decode_request::<v1::RegisterRequest>(&bytes).unwrap();
+        assert_eq!(request.instance.unwrap().metadata["k"], "");
+    }
+
+    #[test]
+    fn read_with_unknown_field_is_accepted() {
+        let request = decode_request::<v1::GetRequest>(&KEY_WITH_UNKNOWN_FIELD).unwrap();
+        assert_eq!(request.key.unwrap().service, "s");
     }
 }

@@ -37,6 +37,10 @@ pub mod snapshot;
 pub mod time;
 mod writer;
 
+use std::sync::LazyLock;
+
+use prost_reflect::{DescriptorPool, MessageDescriptor};
+
 pub use decode::{DecodeError, decode_known};
 pub use error::{ApiError, Reason, WriteOutcome};
 pub use field::{FieldErrors, Path, Violation};
@@ -77,3 +81,12 @@ pub const FORMAT: u32 = 1;
 
 /// The descriptor set of the public API, for reflection and JSON.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));
+
+/// Returns the descriptor of a message of the public API.
+#[must_use]
+pub fn message_descriptor<M: prost::Name>() -> MessageDescriptor {
+    static POOL: LazyLock<DescriptorPool> =
+        LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR_SET).expect("the build generates a valid descriptor set"));
+    let descriptor = POOL.get_message_by_name(&M::full_name());
+    descriptor.expect("the API defines the message")
+}

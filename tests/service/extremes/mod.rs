@@ -343,9 +343,12 @@ fn check_rejection(method: &str, variant: &Variant, status: &Status) {
         return;
     }
     assert_ne!(detail.reason, Reason::OutcomeUnknown, "{context}");
+    if variant.path.is_empty() && is_write(method) {
+        assert_eq!(detail.reason, Reason::FormatNotActive, "{context}");
+    }
     if detail.reason == Reason::InvalidField {
         assert_eq!(status.code(), Code::InvalidArgument, "{context}");
-        assert!(!variant.path.is_empty(), "unknown fields must be accepted: {context}");
+        assert!(!variant.path.is_empty(), "reads must ignore unknown fields: {context}");
         let named: Vec<&str> = detail.violations.iter().map(|(path, _)| path.as_str()).collect();
         assert!(
             named.iter().any(|named| is_related(named, &variant.path)),
