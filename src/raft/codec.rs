@@ -257,11 +257,13 @@ pub(super) fn entries_from_bytes(entries: impl IntoIterator<Item = Bytes>) -> Re
     let entries = entries.into_iter();
     let mut decoded = Vec::with_capacity(entries.size_hint().0);
     for bytes in entries {
-        match entry_from_bytes(bytes) {
-            Ok(entry) => decoded.push(entry),
-            Err(CodecError::NewerVersion(None)) => return Err(CodecError::NewerVersion(last_format(&decoded))),
-            Err(error) => return Err(error),
-        }
+        let entry = entry_from_bytes(bytes).map_err(|error| match (error, last_format(&decoded)) {
+            (CodecError::NewerVersion(None), format) => CodecError::NewerVersion(format),
+            // A newer format may allow what this version takes for invalid, such as a new enum value.
+            (_, Some(format)) if format.number > FORMAT => CodecError::NewerVersion(Some(format)),
+            (error, _) => error,
+        })?;
+        decoded.push(entry);
     }
     Ok(decoded)
 }
@@ -447,6 +449,9 @@ mod tests {
                 FORMAT + 1
             )
         );
+        let without_payload = Bytes::from(internal::LogRecord::default().encode_to_vec());
+        let message = error_message(vec![entry_to_bytes(&set_format), without_payload]);
+        assert!(message.contains("introduced in 9.8.7"), "{message}");
         assert_eq!(
             error_message(vec![newer]),
             format!(

@@ -14,7 +14,7 @@ use crate::model::{Incarnation, InstanceKey, LeaseTime};
 pub(super) const FENCE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The maximum number of expired fences to garbage-collect per log entry.
-const MAX_DROPS_PER_ENTRY: usize = 1_000;
+pub(super) const MAX_DROPS_PER_ENTRY: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fence {

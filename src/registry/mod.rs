@@ -49,3 +49,15 @@ pub use settings::{Format, Settings, SettingsChange};
 pub use snapshot::{InvalidSnapshot, SnapshotItem};
 pub use state::State;
 pub use summary::{NamespaceSummary, ServiceSummary};
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The golden logs are too small to reach these limits. Changing one changes the state, so it needs a new format.
+    #[test]
+    fn limits_of_format_1_are_unchanged() {
+        assert_eq!(fences::MAX_DROPS_PER_ENTRY, 1_000);
+        assert_eq!(requests::RECORDS_MAX_BYTES, 64 << 20);
+    }
+}

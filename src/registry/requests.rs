@@ -16,7 +16,7 @@ use crate::model::{Hold, Instance, LeaseId, LeaseTime, RequestId, Revision, Ttl}
 pub(super) const REQUEST_RETENTION: Duration = Duration::from_secs(65);
 /// The total size limit for instance records cached in the deduplication table. Beyond the limit, the oldest records
 /// are evicted, but their requests are still deduplicated.
-const RECORDS_MAX_BYTES: u64 = 64 << 20;
+pub(super) const RECORDS_MAX_BYTES: u64 = 64 << 20;
 /// The typical size of a deduplication entry in a snapshot, excluding its instance record.
 const REQUEST_BYTES: u64 = 64;
 
