@@ -43,6 +43,9 @@ async fn check(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
     let term = node.raft().leadership().borrow().lead?.term;
     let members = node.raft().members();
     let formats = join_all(members.iter().map(|member| newest_format_of(node, member))).await;
+    for (member, _) in members.iter().zip(&formats).filter(|(_, format)| **format == 0) {
+        tracing::warn!(node = %member.name, "format upgrade is waiting for an unreachable member");
+    }
     let newest = formats.into_iter().min()?;
     let newest = match node.hub().view().state.settings().format_max {
         0 => newest,

@@ -5,7 +5,14 @@
 //!
 //! If a disk write hangs, the node exits, so that another node can lead.
 
-use std::{io, time::Duration};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::{task::JoinHandle, time::Instant};
 
@@ -57,8 +64,8 @@ impl PauseDetector {
     }
 }
 
-/// Monitors the disk until the node stops.
-pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal: Fatal) {
+/// Monitors the disk until the node stops. Stores in `usable_bytes` how much can be written before the disk is full.
+pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal: Fatal, usable_bytes: Arc<AtomicU64>) {
     let stop = node.stopping();
     let (mut space, mut is_slow) = (DiskSpace::Enough, false);
     let mut pending_task: Option<JoinHandle<io::Result<u64>>> = None;
@@ -78,6 +85,7 @@ pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal:
                 let full_threshold = full_threshold(node.raft().next_snapshot_bytes());
                 let next = classify(space, free, full_threshold);
                 log_change(space, next, free, full_threshold.saturating_add(HYSTERESIS_BYTES));
+                usable_bytes.store(free.saturating_sub(full_threshold), Ordering::Relaxed);
                 space = next;
             }
             Ok(Ok(Err(error))) => tracing::debug!(%error, "cannot determine free disk space"),

@@ -1,7 +1,10 @@
 //! Serves `/livez`, `/readyz` and `/metrics` on the client port, and keeps the gRPC health service up to date.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -34,20 +37,20 @@ const NO_CLUSTER: (StatusCode, &str) = (
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The handlers' state: the node (unset until it has joined its cluster) and its log.
-type HttpState = State<(Arc<OnceLock<Node>>, LogStore)>;
+/// The handlers' state: the node (unset until it has joined its cluster), its log, and its usable disk space.
+type HttpState = State<(Arc<OnceLock<Node>>, LogStore, Arc<AtomicU64>)>;
 
 /// Returns the routes. Until `node` is set, the node is live but not ready.
-pub(super) fn router(node: Arc<OnceLock<Node>>, log: LogStore) -> Router {
+pub(super) fn router(node: Arc<OnceLock<Node>>, log: LogStore, usable_bytes: Arc<AtomicU64>) -> Router {
     Router::new()
         .route("/livez", get("ok\n"))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics_page))
-        .with_state((node, log))
+        .with_state((node, log, usable_bytes))
 }
 
 /// Performs a linearizable read, because a ready node must be able to serve one.
-async fn ready(State((node, _)): HttpState) -> Result<&'static str> {
+async fn ready(State((node, ..)): HttpState) -> Result<&'static str> {
     let node = node.get().ok_or(NO_CLUSTER)?;
     match node.read(ReadOptions::default(), Instant::now() + READY_TIMEOUT).await {
         Ok(_) => Ok("ok\n"),
@@ -55,8 +58,12 @@ async fn ready(State((node, _)): HttpState) -> Result<&'static str> {
     }
 }
 
-async fn metrics_page(State((node, log)): HttpState) -> Result<impl IntoResponse> {
-    let page = metrics::page(node.get().ok_or(NO_CLUSTER)?, log.stats());
+async fn metrics_page(State((node, log, usable_bytes)): HttpState) -> Result<impl IntoResponse> {
+    let page = metrics::page(
+        node.get().ok_or(NO_CLUSTER)?,
+        log.stats(),
+        usable_bytes.load(Ordering::Relaxed),
+    );
     Ok(([(http::header::CONTENT_TYPE, METRICS_TYPE)], page))
 }
 

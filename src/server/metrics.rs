@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Returns the current metrics of a node.
-pub(super) fn page(node: &Node, log: LogStats) -> String {
+pub(super) fn page(node: &Node, log: LogStats, usable_disk_bytes: u64) -> String {
     let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
     let disk_full = node.raft().disk_space() >= DiskSpace::Full;
     let age = node.age().map_or(-1.0, |age| age.as_secs_f64());
@@ -37,6 +37,7 @@ pub(super) fn page(node: &Node, log: LogStats) -> String {
         ("watch_oldest_revision", "The oldest revision after which a watch can resume", hub.compacted_revision.0),
         ("lease_clock_running", "1 if leases count down, as seen by this node", status.lease_clock_running.into()),
         ("disk_full", "1 while this node's disk is full or nearly full", disk_full.into()),
+        ("disk_usable_bytes", "The space that is left before the disk counts as full", usable_disk_bytes),
     ], [
         ("state_age_seconds", "Upper bound on how stale this node's data is; -1 if unknown", age),
         ("log_write_wait_seconds", "The age of the oldest unsynced log write", log.oldest_write_age.as_secs_f64()),

@@ -1,7 +1,7 @@
 //! Starts one node from its configuration, and shuts it down.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -72,7 +72,8 @@ impl RunningNode {
         let tasks = TaskTracker::new();
         let (stop_client_port, stop_peer_port) = (CancellationToken::new(), CancellationToken::new());
         let http_node = Arc::new(OnceLock::new());
-        let api = Api::new(http::router(http_node.clone(), log.clone()));
+        let usable_bytes = Arc::new(AtomicU64::new(0));
+        let api = Api::new(http::router(http_node.clone(), log.clone(), usable_bytes.clone()));
         api.set_readiness(Readiness::NotReady).await;
         tasks.spawn(listener::serve(client.socket, api.clone(), stop_client_port.clone()));
         let bootstrap = Bootstrap::new(config.name.clone(), client.address.clone(), data_dir.clone(), has_log);
@@ -119,7 +120,13 @@ impl RunningNode {
         http_node.get_or_init(|| node.clone());
         tasks.spawn(http::update_health(node.clone(), api, is_ready.clone()));
         tasks.spawn_on(watchdog::monitor(node.clone(), storage.fatal.clone()), raft_runtime);
-        tasks.spawn(disk::monitor(node.clone(), data_dir, log.clone(), storage.fatal));
+        tasks.spawn(disk::monitor(
+            node.clone(),
+            data_dir,
+            log.clone(),
+            storage.fatal,
+            usable_bytes,
+        ));
         tasks.close();
         let cluster_id = identity.cluster_id;
         tracing::info!(node = %config.name, %cluster_id, client_addr = %client.address, "serving");

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import os
-import re
 import threading
 import time
 
-from .checks import Failed, check, http_get, poll, require
+from .checks import Failed, check, poll, require
 from .client import list_all, record, register
 from .disk import delay_syscalls, disk_cluster
 from .failures import MAX_GAP_MS, write_gap_ms
@@ -20,6 +19,7 @@ TRANSFER_TIMEOUT_S = 6.0
 EXIT_TIMEOUT_S = 25.0
 # Long enough to keep the threads blocked for the whole check.
 BLOCK_DURATION_S = 90.0
+DROPPED_LINES = "roster_log_lines_dropped_total"
 STUCK_MESSAGE = "the threads that serve clients were unresponsive"
 
 
@@ -36,13 +36,6 @@ def full_pipe() -> tuple:
     return reader, writer
 
 
-def dropped_lines(server) -> int:
-    """Returns how many log lines a node has dropped, according to its metrics."""
-    with http_get(f"http://{server.client_address}/metrics") as page:
-        text = page.read().decode()
-    return int(re.search(r"^roster_log_lines_dropped_total (\d+)$", text, re.MULTILINE).group(1))
-
-
 @check("unread-log-output-blocks-no-node")
 def unread_log_output_blocks_no_node(world):
     """Every node's stderr is a full pipe. The nodes still start and commit writes, but drop log lines. Once the pipe is
@@ -57,7 +50,7 @@ def unread_log_output_blocks_no_node(world):
         writers = [Registrar([server.node], "unread", server.name) for server in cluster]
         for writer in writers:
             writer.start()
-        poll("log lines are dropped", lambda: dropped_lines(leader) > 0, 60)
+        poll("log lines are dropped", lambda: leader.metric(DROPPED_LINES) > 0, 60)
         poll("each node commits writes", lambda: all(writer.acknowledged_at for writer in writers), 20)
         started_at = time.monotonic()
         poll("writes continue", lambda: min(w.acknowledged_at[-1] for w in writers) > started_at + WRITE_DURATION_S, 30)
@@ -65,7 +58,7 @@ def unread_log_output_blocks_no_node(world):
             writer.stop()
         gap = write_gap_ms(writers)
         require(gap < MAX_GAP_MS, f"no write for {gap:.0f} ms")
-        dropped = dropped_lines(leader)
+        dropped = leader.metric(DROPPED_LINES)
         reader = PipeReader(pipes[leader.name])
         poll("the log says that lines were dropped", lambda: "log lines were dropped" in reader.text(), 10)
         total = sum(len(writer.acknowledged) for writer in writers)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import socket
 import subprocess
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import grpc
 
-from .checks import Failed, equal, poll, require
+from .checks import Failed, equal, http_get, poll, require
 from .client import Node, Refusal, list_all, record, refusal_of, register
 from .links import Links
 from .stubs import pb
@@ -122,6 +123,11 @@ class Server(Process):
     def client_address(self) -> str:
         """Returns the address for clients."""
         return f"127.0.0.1:{self.client_port}"
+
+    def metric(self, name: str) -> int:
+        """Returns the value of an integer metric."""
+        with http_get(f"http://{self.client_address}/metrics") as page:
+            return int(re.search(rf"^{name} (\d+)$", page.read().decode(), re.MULTILINE).group(1))
 
     def command(self, **overrides) -> list:
         """Returns the command line. `overrides` replaces flags by name (`data_dir=…`); a value of None removes the

@@ -126,7 +126,10 @@ def fill_and_recover(disks: SmallDisks) -> str:
     register(cluster.nodes[0], record("kept", "alive"), lease=lease)
     renewer = LeaseRenewer(cluster.nodes, [lease], 5.0)
     renewer.start()
+    small = cluster[next(iter(disks.mounted))]
+    poll("usable disk space is reported", lambda: small.metric("roster_disk_usable_bytes") > 100 << 20, 5)
     registered = fill(cluster)
+    require(small.metric("roster_disk_usable_bytes") < 64 << 20, "a full disk reports usable space")
     free = disks.free_mib()
     disks.require_all_alive()
 
