@@ -47,8 +47,14 @@ struct Inner {
     identity: OnceLock<Identity>,
     /// Serializes calls to `save_identity`.
     identity_lock: Mutex<()>,
-    /// The lock file. Dropping it releases the lock.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        // Closing the file isn't enough: a child process that has been forked but not yet started shares the lock.
+        let _ = rustix::fs::flock(&self.lock, FlockOperation::Unlock);
+    }
 }
 
 impl DataDir {
@@ -76,7 +82,7 @@ impl DataDir {
             path,
             identity,
             identity_lock: Mutex::new(()),
-            _lock: lock,
+            lock,
         })))
     }
 
@@ -212,5 +218,19 @@ fn restrict_permissions(path: &Path) -> Result<(), OpenError> {
             Ok(())
         }
         result => result.context("change the mode of", path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inherited_descriptor_does_not_keep_the_lock() {
+        let directory = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(directory.path()).unwrap();
+        let _inherited = data_dir.0.lock.try_clone().unwrap();
+        drop(data_dir);
+        DataDir::open(directory.path()).unwrap();
     }
 }
