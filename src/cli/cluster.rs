@@ -78,11 +78,23 @@ async fn status(session: &mut Session) -> Result<(), Failure> {
         let wide = session.output.is_wide();
         session.output.lines(table(&nodes, wide).lines())?;
     }
+    if lacks_quorum(&nodes) {
+        let warning =
+            "no node that responded has a quorum: writes and linearizable reads fail until a majority is connected";
+        session.output.flush()?;
+        session.output.note(warning);
+    }
     // Succeed if any node responded. Errors from the other nodes have already been printed.
     match nodes.into_iter().map(|node| node.result).reduce(Result::or) {
         Some(Err(error)) => Err(error.into()),
         Some(Ok(_)) | None => Ok(()),
     }
+}
+
+/// Returns true if some nodes responded, but none of them is in contact with a quorum.
+fn lacks_quorum(nodes: &[NodeResult]) -> bool {
+    let statuses = nodes.iter().filter_map(|node| node.result.as_ref().ok());
+    statuses.map(|status| status.lease_clock_running).max() == Some(false)
 }
 
 /// Requests the status from all endpoints, and then from the remaining members.
@@ -236,6 +248,18 @@ mod tests {
                 "n2    10.0.0.2:7400  unreachable  -       -     -         -            -         Connection refused (os error 111)",
             ]
         );
+    }
+
+    #[test]
+    fn missing_quorum_is_detected() {
+        let mut isolated = reachable_node();
+        isolated.result.as_mut().unwrap().lease_clock_running = false;
+        let mut nodes = vec![unreachable_node()];
+        assert!(!lacks_quorum(&nodes), "no node responded");
+        nodes.push(isolated);
+        assert!(lacks_quorum(&nodes));
+        nodes.push(reachable_node());
+        assert!(!lacks_quorum(&nodes));
     }
 
     #[test]
