@@ -2,7 +2,7 @@
 /// The header of every response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Header {
-    /// The id of the cluster: 16 hex digits. Restoring a backup changes it.
+    /// The id of the cluster: 16 hex digits.
     #[prost(string, tag = "1")]
     pub cluster_id: ::prost::alloc::string::String,
     /// The name of the node that responded.
@@ -1395,7 +1395,7 @@ pub mod watch_request {
         #[prost(bool, tag = "2")]
         Snapshot(bool),
         /// Start with the changes after this position. Copy it unchanged from a WatchResponse or ListResponse, without
-        /// adding 1 to the revision. If the node hasn't reached the position yet, it waits until it has.
+        /// adding 1 to the revision. A node that is behind this position waits until it has caught up.
         #[prost(message, tag = "3")]
         After(super::Position),
         /// Start with the next change, without a snapshot. Must be true.
@@ -1772,7 +1772,7 @@ impl ::prost::Name for Change {
 /// A request to register an instance.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegisterRequest {
-    /// The complete instance. It replaces any existing record with the same key, regardless of its lease. Required.
+    /// The complete instance. It replaces any record with the same key, even one held by another lease. Required.
     #[prost(message, optional, tag = "1")]
     pub instance: ::core::option::Option<Instance>,
     /// If set, the request fails with REVISION_MISMATCH unless the existing record has this `mod_revision`. Use 0 to
@@ -1853,7 +1853,7 @@ pub mod register_response {
         Changed = 2,
         /// The instance existed, and its record is the same. Its lease was renewed.
         Unchanged = 3,
-        /// The instance existed, and its lease changed. This includes a change to or from permanent.
+        /// The instance existed and moved to another lease, or changed between leased and permanent.
         TookOver = 4,
     }
     impl Outcome {
@@ -1952,7 +1952,7 @@ impl ::prost::Name for BatchRegisterResponse {
         "/roster.v1.BatchRegisterResponse".into()
     }
 }
-/// A request to change some fields of an instance. The limits of Instance apply to the result.
+/// A request to change some fields of an instance. The updated record must stay within the limits in Instance.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateRequest {
     /// The key of the instance. Required.
@@ -2169,7 +2169,7 @@ pub mod registry_client {
         /// Registers an instance, or replaces its record. Repeating the call with a new `request_id` renews the instance's
         /// lease, and changes the revision only if the record differs.
         ///
-        /// Fails with INVALID_FIELD, LEASE_NOT_FOUND (the shared lease), FENCED (a later incarnation was registered),
+        /// Fails with INVALID_FIELD, LEASE_NOT_FOUND (the shared lease doesn't exist), FENCED (the incarnation is stale),
         /// REVISION_MISMATCH, TOO_MANY_INSTANCES or TOO_MANY_LEASES.
         pub async fn register(
             &mut self,
@@ -2681,7 +2681,7 @@ pub mod cluster_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reports on the nodes of the cluster, and changes its settings.
+    /// Reports node status and cluster membership, and manages the replicated settings.
     #[derive(Debug, Clone)]
     pub struct ClusterClient<T> {
         inner: tonic::client::Grpc<T>,
