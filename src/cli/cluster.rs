@@ -93,8 +93,8 @@ async fn status(session: &mut Session) -> Result<(), Failure> {
 
 /// Returns true if some nodes responded, but none of them is in contact with a quorum.
 fn lacks_quorum(nodes: &[NodeResult]) -> bool {
-    let statuses = nodes.iter().filter_map(|node| node.result.as_ref().ok());
-    statuses.map(|status| status.lease_clock_running).max() == Some(false)
+    let statuses: Vec<_> = nodes.iter().filter_map(|node| node.result.as_ref().ok()).collect();
+    !statuses.is_empty() && statuses.iter().all(|status| !status.lease_clock_running)
 }
 
 /// Requests the status from all endpoints, and then from the remaining members.

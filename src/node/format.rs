@@ -41,16 +41,17 @@ fn active_format(node: &Node) -> u32 {
 /// Polls all members, and upgrades the format if they have supported a newer one long enough.
 async fn check(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
     let term = node.raft().leadership().borrow().lead?.term;
+    let allowed = match node.hub().view().state.settings().format_max {
+        0 => u32::MAX,
+        max if max <= active_format(node) => return None,
+        max => max,
+    };
     let members = node.raft().members();
     let formats = join_all(members.iter().map(|member| newest_format_of(node, member))).await;
     for (member, _) in members.iter().zip(&formats).filter(|(_, format)| **format == 0) {
         tracing::warn!(node = %member.name, "format upgrade is waiting for an unreachable member");
     }
-    let newest = formats.into_iter().min()?;
-    let newest = match node.hub().view().state.settings().format_max {
-        0 => newest,
-        max => newest.min(max),
-    };
+    let newest = formats.into_iter().min()?.min(allowed);
     if newest <= active_format(node) {
         return None;
     }

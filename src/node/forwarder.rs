@@ -70,7 +70,10 @@ impl Node {
                 }
                 Err(Failure::NotLeader | Failure::NoQuorum) if Instant::now() < retry_deadline => {}
                 Err(failure) => {
-                    if let (Failure::Unknown, Leader::Remote(_, term), false) = (failure, leader, has_id) {
+                    if failure == Failure::Unknown
+                        && !has_id
+                        && let Leader::Remote(_, term) = leader
+                    {
                         // The attempt can't be proposed after its deadline, nor follow an entry of a later term.
                         let _ = timeout_at(retry_deadline, self.raft().wait_for_later_term(term)).await;
                     }

@@ -201,7 +201,7 @@ impl ApplyProgress {
     /// Records that a snapshot of this size was completed.
     pub(super) fn snapshot_built(&self, bytes: u64) {
         let mut growth = self.growth.lock();
-        (growth.last_snapshot_bytes, growth.rejected_snapshot_bytes) = (bytes, 0);
+        growth.last_snapshot_bytes = bytes;
         if let Some(counters) = growth.in_progress.take() {
             growth.last_snapshot = counters;
         }
@@ -218,8 +218,8 @@ impl ApplyProgress {
         self.notify_if_due(&growth);
     }
 
-    /// Records that the leader's snapshot didn't fit on the disk.
-    pub(super) fn snapshot_rejected(&self, bytes: u64) {
+    /// Sets the size of the leader's snapshot that didn't fit on the disk, or 0 once a snapshot is installed.
+    pub(super) fn set_rejected_snapshot(&self, bytes: u64) {
         self.growth.lock().rejected_snapshot_bytes = bytes;
     }
 
@@ -414,13 +414,17 @@ mod tests {
     #[test]
     fn rejected_snapshot_counts_until_node_catches_up() {
         let progress = ApplyProgress::new(SNAPSHOT_AFTER_BYTES);
-        progress.snapshot_rejected(500);
+        progress.set_rejected_snapshot(500);
         assert_eq!(progress.next_snapshot_bytes(), 500);
         progress.record_growth(10, 0, 1);
         assert_eq!(progress.next_snapshot_bytes(), 10, "a new leader sent entries instead");
-        progress.snapshot_rejected(500);
+        progress.set_rejected_snapshot(500);
         progress.snapshot_started(1);
         progress.snapshot_built(300);
-        assert_eq!(progress.next_snapshot_bytes(), 300, "a smaller snapshot was installed");
+        assert_eq!(
+            progress.next_snapshot_bytes(),
+            500,
+            "the node's own snapshot doesn't help it catch up"
+        );
     }
 }

@@ -188,16 +188,18 @@ impl Shared {
         let store = self.snapshots.clone();
         let index = meta.last_log_id.map_or(0, |last| last.index());
         let create_task = blocking::run(move || create_file(&store, index, head.size_bytes));
-        let file = create_task.await.map_err(shutting_down)?.inspect_err(|status| {
+        let transfer = async {
+            let file = receive(create_task.await.map_err(shutting_down)??, &mut chunks).await?;
+            let fatal = self.options.fatal.clone();
+            let verify_task = blocking::run(move || verify(file, &meta, &fatal));
+            verify_task.await.map_err(shutting_down)?
+        };
+        let snapshot = transfer.await.inspect_err(|status| {
             if status.code() == disk_full().code() {
                 // This makes the disk count as full, so that the leader doesn't rely on this node for new data.
-                self.progress.snapshot_rejected(head.size_bytes);
+                self.progress.set_rejected_snapshot(head.size_bytes);
             }
         })?;
-        let file = receive(file, &mut chunks).await?;
-        let fatal = self.options.fatal.clone();
-        let verify_task = blocking::run(move || verify(file, &meta, &fatal));
-        let snapshot = verify_task.await.map_err(shutting_down)??;
         let response = self.core.install_full_snapshot(vote, snapshot).await;
         let vote = Some(codec::vote_to_proto(&response.map_err(shutting_down)?.vote));
         Ok(SnapshotResponse { vote })

@@ -6,7 +6,7 @@
 
 use std::{io, path::PathBuf, pin::pin, sync::Arc};
 
-use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future::join};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use openraft::{
     EntryPayload, LogIdOptionExt as _, OptionalSend, RaftLogReader as _,
     storage::{ApplyResponder, EntryResponder, RaftLogStorage as _, RaftStateMachine},
@@ -91,17 +91,17 @@ impl StateMachine {
         let snapshot = self.get_current_snapshot().await?;
         let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
         let end = log.read_committed().await?.max(covered).next_index();
-        let entries = log.entries_stream(covered.next_index()..end).await;
-        let mut entries = pin!(entries.map_ok(|entry| (entry, None)).peekable());
         if let Some(Snapshot { meta, snapshot }) = snapshot {
-            let (loaded, _) = join(self.load_snapshot(&meta, snapshot), entries.as_mut().peek()).await;
-            loaded?;
+            self.load_snapshot(&meta, snapshot).await?;
             self.hub.start_history_at(self.registry.state().revision());
         }
         if let Some(covered) = covered {
             self.progress
                 .set_applied(covered.index(), || self.registry.state().clone());
         }
+        let entries = log.entries_stream(covered.next_index()..end).await;
+        let entries = pin!(entries.map_ok(|entry| (entry, None)));
+        // The first batch includes the snapshot, so that its state is published even if no entry follows.
         let batch = Batch {
             last: covered,
             ..Batch::default()
@@ -123,6 +123,7 @@ impl StateMachine {
         self.progress.observe(&mut self.registry);
         self.progress.snapshot_started(self.registry.state().instance_count());
         self.progress.snapshot_built(file.size_bytes);
+        self.progress.set_rejected_snapshot(0);
         self.current_snapshot = Some((meta.clone(), file.path));
         Ok(())
     }

@@ -70,6 +70,7 @@ fn decode_request<U: Name + Default>(bytes: &[u8]) -> Result<U, Status> {
         return Ok(request);
     }
     let descriptor = message_descriptor::<U>();
+    // Every write has a request id, and no other request has one.
     let is_write = descriptor.get_field_by_name("request_id").is_some();
     let Some((message, number)) = is_write.then(|| find_unknown_field(&descriptor, bytes)).flatten() else {
         return Ok(request);

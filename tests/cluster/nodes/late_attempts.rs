@@ -59,7 +59,7 @@ fn attempt_after_its_deadline_changes_nothing() {
 }
 
 #[test]
-fn failed_write_without_id_is_not_applied_later() {
+fn failed_write_without_id_is_not_proposed_later() {
     run_test(3, HubLimits::default(), 2, async |nodes| {
         let (leader, gate, follower) = nodes.leader_and_follower().await;
         gate.hold_writes();
