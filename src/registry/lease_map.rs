@@ -27,6 +27,21 @@ impl<T: Clone, const SLOTS: usize> LeaseMap<T, SLOTS> {
         }
     }
 
+    /// Builds a map a page at a time. The ids must be strictly ascending.
+    pub(super) fn from_ascending(entries: impl Iterator<Item = (LeaseId, T)>) -> Self {
+        let (mut map, mut entries) = (Self::new(), entries.peekable());
+        while let Some(page_number) = entries.peek().and_then(|(id, _)| Self::page_number(*id)) {
+            let mut page = [const { None }; SLOTS];
+            while let Some((id, value)) = entries.next_if(|(id, _)| Self::page_number(*id) == Some(page_number)) {
+                page[Self::slot(id)] = Some(value);
+                map.len += 1;
+            }
+            map.pages.insert(page_number, Arc::new(page));
+        }
+        entries.for_each(|(id, value)| map.insert(id, value));
+        map
+    }
+
     /// Returns the page number for `id`, or `None` if the id is caller-chosen.
     fn page_number(id: LeaseId) -> Option<u64> {
         (id < LeaseId::FIRST_CALLER_CHOSEN).then_some(id.0 / SLOTS as u64)
@@ -149,7 +164,8 @@ mod tests {
                 let expected: Vec<_> = update.iter().map(|id| increment(model.get_mut(id))).collect();
                 prop_assert_eq!(map.update_each(&update, increment), expected);
 
-                for (map, model) in [(&map, &model), (&old_map, &old_model)] {
+                let rebuilt = LeaseMap::from_ascending(model.clone().into_iter());
+                for (map, model) in [(&map, &model), (&old_map, &old_model), (&rebuilt, &model)] {
                     let expected = model.iter().map(|(id, value)| (*id, value)).filter(|(id, _)| Some(*id) > after);
                     prop_assert!(map.after(after).eq(expected));
                     prop_assert_eq!(map.len(), model.len());

@@ -70,6 +70,26 @@ impl Leases {
         }
     }
 
+    /// Builds a table from each lease's id, keys, TTL and deadline. The ids must be strictly ascending.
+    pub(super) fn from_ascending(next_id: LeaseId, leases: Vec<(LeaseId, LeaseKeys, Ttl, LeaseTime)>) -> Self {
+        let deadlines = leases.iter().map(|&(id, ref keys, ttl, deadline)| {
+            let instances = keys.len();
+            (
+                id,
+                Lease {
+                    deadline,
+                    ttl,
+                    instances,
+                },
+            )
+        });
+        Self {
+            next_id,
+            deadlines: LeaseMap::from_ascending(deadlines),
+            keys: LeaseMap::from_ascending(leases.into_iter().map(|(id, keys, ..)| (id, keys))),
+        }
+    }
+
     pub(super) fn next_id(&self) -> LeaseId {
         self.next_id
     }

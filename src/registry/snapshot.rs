@@ -307,11 +307,12 @@ impl StateBuilder {
     }
 
     fn finish(mut self) -> Result<State, InvalidSnapshot> {
-        for (lease_id, lease) in self.lease_ids.into_iter().zip(self.leases) {
+        let leases = self.leases.into_iter().zip(self.lease_ids).map(|(lease, lease_id)| {
             let empty = || InvalidSnapshot(format!("dedicated lease {lease_id} has no instance"));
-            let keys = lease.keys.ok_or_else(empty)?;
-            self.state.leases.insert(lease_id, keys, lease.ttl, lease.deadline);
-        }
+            Ok((lease_id, lease.keys.ok_or_else(empty)?, lease.ttl, lease.deadline))
+        });
+        let leases = leases.collect::<Result<_, InvalidSnapshot>>()?;
+        self.state.leases = Leases::from_ascending(self.state.leases.next_id(), leases);
         self.request_ids.sort_unstable();
         let are_unique = self.request_ids.is_sorted_by(|a, b| a < b);
         ensure!(are_unique, "duplicate request id");
