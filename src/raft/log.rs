@@ -36,6 +36,8 @@ use crate::{
 /// The maximum encoded size of the entries returned by one read. A single entry may exceed it. This also limits the
 /// size of an append to a follower.
 const READ_MAX_BYTES: usize = 2 << 20;
+/// The size of a read that runs while the previous one is applied. It is small, because nothing overlaps the first one.
+const READ_AHEAD_BYTES: usize = 128 << 10;
 
 /// A handle to the Raft log and the stored vote; cheap to clone.
 #[derive(Clone, Debug)]
@@ -86,22 +88,27 @@ impl Log {
         Ok(codec::optional_log_id_from_proto(id.log_id.as_ref())?)
     }
 
-    /// Reads entries from `start` up to, but not including, `end`. Returns as many as [`READ_MAX_BYTES`] allows.
-    async fn read(&self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
+    /// Reads entries from `start` up to, but not including, `end`. Takes at most `max_bytes` from the store.
+    async fn read(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
         if let Some(entries) = self.entry_cache().read(start, end, READ_MAX_BYTES) {
             return Ok(entries);
         }
-        match self.store.read_recent(start..end, READ_MAX_BYTES)? {
+        match self.store.read_recent(start..end, max_bytes)? {
             Some(entries) => self.decode(start, entries),
-            None => self.read_in_background(start, end).await,
+            None => self.read_in_background(start, end, max_bytes).await,
         }
     }
 
     /// Starts [`Log::read`] on a blocking thread immediately. This keeps both disk I/O and decoding off the async
     /// workers. Decoding an entry costs about as much as applying it.
-    fn read_in_background(&self, start: u64, end: u64) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
+    fn read_in_background(
+        &self,
+        start: u64,
+        end: u64,
+        max_bytes: usize,
+    ) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
         let log = self.clone();
-        let task = blocking::spawn(move || log.decode(start, log.store.read(start..end, READ_MAX_BYTES)?));
+        let task = blocking::spawn(move || log.decode(start, log.store.read(start..end, max_bytes)?));
         Box::pin(async move { task.await? })
     }
 
@@ -170,7 +177,7 @@ impl RaftLogReader<TypeConfig> for Log {
         let (mut start, end) = self.clamp(&range);
         let mut entries = Vec::new();
         while start < end {
-            let chunk = self.read(start, end).await?;
+            let chunk = self.read(start, end, READ_MAX_BYTES).await?;
             if chunk.is_empty() {
                 // The log was truncated after the range was determined.
                 break;
@@ -184,7 +191,7 @@ impl RaftLogReader<TypeConfig> for Log {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let (start, end) = self.clamp(&(start..end));
         if start < end {
-            self.read(start, end).await
+            self.read(start, end, READ_MAX_BYTES).await
         } else {
             Ok(Vec::new())
         }
@@ -201,14 +208,14 @@ impl RaftLogReader<TypeConfig> for Log {
         let chunks = stream::try_unfold((start, None), move |(start, prefetch)| async move {
             let chunk = match prefetch {
                 Some(prefetch) => prefetch.await?,
-                None if start < end => log.read(start, end).await?,
+                None if start < end => log.read(start, end, READ_AHEAD_BYTES).await?,
                 None => Vec::new(),
             };
             if chunk.is_empty() {
                 return io::Result::Ok(None);
             }
             let next = start + chunk.len() as u64;
-            let prefetch = (next < end).then(|| log.read_in_background(next, end));
+            let prefetch = (next < end).then(|| log.read_in_background(next, end, READ_AHEAD_BYTES));
             Ok(Some((stream::iter(chunk).map(Ok), (next, prefetch))))
         });
         chunks.try_flatten()
