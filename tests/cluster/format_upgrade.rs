@@ -181,7 +181,8 @@ async fn format_is_upgraded_once_all_nodes_support_it() {
     cluster.settings.format = NEWER;
     cluster.start(follower).await;
     nodes.push(cluster.registry_node(follower, FORMAT_DELAY));
-    wait_for_format_checks(&cluster).await;
+    // The leader doesn't poll while the format is pinned, so there is no event to wait for.
+    tokio::time::sleep(3 * FORMAT_DELAY).await;
     assert_eq!(in_use(&cluster, 0), FORMAT, "the settings don't allow the newer format");
 
     cluster.commit(format_max(0)).await;

@@ -130,7 +130,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     };
     let renewals = reply::renewals_to_proto(&[renewed, RenewalOutcome::NotFound], Revision(7)).encode_to_vec();
     let member = Member {
-        node_id: NodeId(2),
+        node_id: NodeId(1),
         name: NodeName::parse("n2").expect("valid name"),
         peer_address: "10.0.0.2:7500".into(),
         client_address: "10.0.0.2:7400".into(),
