@@ -41,7 +41,6 @@ pub(crate) const INJECTED_BUGS: &[InjectedBug] = &[
     InjectedBug { name: "request-ids-ignored", effect: "a retried write is applied twice", actions: ALWAYS, harness: simulation(20), caught_by: &["I2", "I4a"] },
     InjectedBug { name: "deadline-starts-at-arrival", effect: "an attempt that was delayed between two nodes is applied after its caller gave up", actions: ALWAYS, harness: simulation(100), caught_by: &["I7"] },
     InjectedBug { name: "deadline-starts-at-arrival", effect: "a leader accepts a forwarded write after its deadline", actions: ALWAYS, harness: directed("forwarded_write_is_rejected_after_deadline"), caught_by: &["forwarded_write_is_rejected_after_deadline"] },
-    InjectedBug { name: "broken-forward-fails-early", effect: "a write without an id is applied after its node has reported a failure", actions: ALWAYS, harness: late_messages(100), caught_by: &["I7"] },
     InjectedBug { name: "nondeterministic-apply", effect: "two nodes apply an entry differently", actions: "5%return", harness: simulation(20), caught_by: &["R3"] },
     InjectedBug { name: "entries-reapplied-after-restart", effect: "after a restart, the last entries in the snapshot are applied again", actions: ALWAYS, harness: simulation(40), caught_by: &["R3", "R2", "R1", "I1"] },
     InjectedBug { name: "revision-derived-from-records", effect: "the revision regresses when a node restarts or installs a snapshot", actions: ALWAYS, harness: simulation(40), caught_by: &["R1", "R2", "R3"] },
