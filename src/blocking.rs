@@ -5,19 +5,11 @@ use tokio::{
     task::JoinError,
 };
 
-/// Runs `work` on the blocking thread pool, and waits for its result.
+/// Starts `work` on the blocking thread pool immediately, and returns a future of its result. The future fails if
+/// `work` panicked, or if the runtime is shutting down and hasn't started it.
 ///
-/// A single-threaded runtime runs it on the current thread instead, which keeps simulations deterministic.
-///
-/// # Errors
-/// Returns an error if `work` panicked, or if the runtime is shutting down and hasn't started it.
-pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    spawn(work).await
-}
-
-/// Like [`run`], but starts `work` immediately, not when the returned future is first polled. On a single-threaded
-/// runtime, it still starts with the first poll.
-pub(crate) fn spawn<T: Send + 'static>(
+/// A single-threaded runtime runs `work` inline on the first poll instead, which keeps simulations deterministic.
+pub(crate) fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Send {
     let task = match Handle::current().runtime_flavor() {
@@ -45,9 +37,9 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn spawned_work_runs_before_it_is_awaited() {
+    async fn work_runs_before_it_is_awaited() {
         let (sender, receiver) = std::sync::mpsc::channel();
-        let task = spawn(move || sender.send(7).is_ok());
+        let task = run(move || sender.send(7).is_ok());
         // `recv` blocks this thread, so the work must run on another thread.
         assert_eq!(receiver.recv(), Ok(7));
         assert!(task.await.unwrap());

@@ -36,7 +36,6 @@ impl LeaseClock {
 
     /// Starts the lease clock for a new term. `base` is the lease time after applying the leader's initial no-op
     /// entry.
-    #[must_use]
     pub fn begin(base: LeaseTime, now: MonotonicTime) -> Self {
         Self {
             reading: base,
@@ -56,21 +55,17 @@ impl LeaseClock {
         self.reading
     }
 
-    /// Returns the current reading without advancing the clock.
-    #[must_use]
     pub fn reading(&self) -> LeaseTime {
         self.reading
     }
 
-    /// Returns true if the clock is running. It stops when the last quorum acknowledgement is older than
-    /// [`Self::MAX_STEP`].
-    #[must_use]
+    /// Returns false if the last quorum acknowledgement is older than [`Self::MAX_STEP`].
     pub fn is_running(&self, now: MonotonicTime, last_quorum_ack: MonotonicTime) -> bool {
         now <= last_quorum_ack.saturating_add(Self::MAX_STEP)
     }
 }
 
-/// Decides when to propose a tick entry: an entry without renewals or commands that only advances lease time.
+/// Decides when the leader proposes a tick entry. Each term has its own schedule.
 #[derive(Debug, Default)]
 pub struct TickSchedule {
     /// The time at which the last entry was proposed, and its lease timestamp.
@@ -78,12 +73,6 @@ pub struct TickSchedule {
 }
 
 impl TickSchedule {
-    /// Creates the schedule of a new term, in which nothing has been proposed yet.
-    #[must_use]
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Records that an entry of any kind was proposed at `now` with the lease timestamp `stamp`.
     pub fn record_proposal(&mut self, now: MonotonicTime, stamp: LeaseTime) {
         self.last_proposal = Some((now, stamp));
@@ -96,7 +85,6 @@ impl TickSchedule {
     /// Once a deadline has passed, an entry that expires the lease must be in flight. If the in-flight entry's
     /// timestamp is too early to do that, a tick is due immediately. Otherwise, a tick every
     /// [`LeaseClock::TICK_INTERVAL`] lets a new leader continue from nearly the same lease time.
-    #[must_use]
     pub fn is_due(
         &self,
         now: MonotonicTime,
@@ -219,12 +207,12 @@ mod tests {
 
     #[test]
     fn no_tick_is_due_without_leases() {
-        assert!(!TickSchedule::new().is_due(ms(9_000), at_ms(9_000), None, false));
+        assert!(!TickSchedule::default().is_due(ms(9_000), at_ms(9_000), None, false));
     }
 
     #[test]
     fn ticks_are_due_at_regular_intervals() {
-        let mut ticks = TickSchedule::new();
+        let mut ticks = TickSchedule::default();
         let distant_deadline = Some(at_ms(90_000));
         assert!(
             ticks.is_due(ms(1_000), at_ms(0), distant_deadline, false),
@@ -241,7 +229,7 @@ mod tests {
 
     #[test]
     fn tick_is_due_after_lease_deadline() {
-        let mut ticks = TickSchedule::new();
+        let mut ticks = TickSchedule::default();
         let deadline = Some(at_ms(1_000));
         ticks.record_proposal(ms(990), at_ms(990));
         assert!(

@@ -1,5 +1,7 @@
 //! `roster bench`: runs a `roster-bench` workload using the CLI's client, output and signal handling.
 
+use std::io::{self, IsTerminal as _};
+
 use futures_util::{StreamExt as _, stream};
 use roster_bench::{Console, Roster, Workload, measure::Report};
 
@@ -16,6 +18,8 @@ pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(),
     });
     let mut console = Printer {
         output: &mut session.output,
+        stderr_is_terminal: io::stderr().is_terminal(),
+        has_progress_line: false,
         print_result: Ok(()),
     };
     let session = roster_bench::Session {
@@ -36,6 +40,8 @@ pub(super) async fn run(workload: Workload, session: &mut Session) -> Result<(),
 
 struct Printer<'a> {
     output: &'a mut Output,
+    stderr_is_terminal: bool,
+    has_progress_line: bool,
     /// The result of printing the report. Any error is deferred until the benchmark has cleaned up.
     print_result: Result<(), Failure>,
 }
@@ -46,11 +52,18 @@ impl Console for Printer<'_> {
     }
 
     fn progress(&mut self, text: &str, force: bool) {
-        self.output.progress(text, force);
+        if self.stderr_is_terminal {
+            self.has_progress_line = true;
+            self.output.write_stderr(&format!("\r{text}\x1b[K"));
+        } else if force {
+            self.output.write_stderr(&format!("roster: {text}\n"));
+        }
     }
 
     fn end_progress(&mut self) {
-        self.output.clear_progress();
+        if std::mem::take(&mut self.has_progress_line) {
+            self.output.write_stderr("\r\x1b[K");
+        }
     }
 
     fn report(&mut self, report: &Report) {
@@ -69,4 +82,28 @@ fn print(report: &Report, output: &mut Output) -> Result<(), Failure> {
         report.notes().iter().for_each(|note| output.note(note));
     }
     output.flush()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        super::output::{Format, tests::SharedBuffer},
+        *,
+    };
+
+    #[test]
+    fn progress_without_terminal_must_be_requested() {
+        let err = SharedBuffer::default();
+        let mut output = Output::new(Format::Json, io::sink(), err.clone());
+        let mut printer = Printer {
+            output: &mut output,
+            stderr_is_terminal: false,
+            has_progress_line: false,
+            print_result: Ok(()),
+        };
+        printer.progress("halfway", false);
+        printer.progress("there", true);
+        printer.end_progress();
+        assert_eq!(err.text(), "roster: there\n");
+    }
 }

@@ -8,12 +8,11 @@ use roster_api::{time::duration_from_proto, v1};
 use roster_client::{Client, Endpoint, Error, ErrorKind, Options};
 
 use super::{
-    durations,
     failure::{ErrorObject, Failure},
     json::Json,
     session::Session,
     settings::SettingsArgs,
-    table::{Table, or_dash},
+    table::{Table, format_age, or_dash},
 };
 
 /// The default timeout of a status request.
@@ -62,7 +61,6 @@ async fn members(session: &mut Session) -> Result<(), Failure> {
 struct NodeResult {
     /// The member's name, or an empty string if only the endpoint is known.
     name: String,
-    /// The address that was called.
     address: String,
     result: Result<v1::GetNodeStatusResponse, Error>,
 }
@@ -147,7 +145,7 @@ fn header(status: &v1::GetNodeStatusResponse) -> v1::Header {
 }
 
 fn table(nodes: &[NodeResult], wide: bool) -> Table<'_, NodeResult> {
-    let age = |duration: Option<_>| duration.and_then(duration_from_proto).map(durations::age);
+    let age = |duration: Option<_>| duration.and_then(duration_from_proto).map(format_age);
     let ago = |duration| age(duration).map_or("never".into(), |age| format!("{age} ago"));
     let clock_state = |is_running| if is_running { "running" } else { "stopped" };
     Table::new(nodes)
@@ -182,7 +180,7 @@ fn error_cell(node: &NodeResult) -> String {
     let Err(error) = &node.result else { return String::new() };
     match &error.kind {
         ErrorKind::Unreachable(cause) | ErrorKind::ConnectionLost(cause) => cause.clone(),
-        ErrorKind::Timeout(timeout) => format!("no response within {}", durations::age(*timeout)),
+        ErrorKind::Timeout(timeout) => format!("no response within {}", format_age(*timeout)),
         _ => error.to_string(),
     }
 }

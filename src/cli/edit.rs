@@ -10,7 +10,7 @@ use super::{
     instance,
     select::ReadArgs,
     session::Session,
-    values::{EntryChange, TagChange, existing_instance_key, parse_lease_id, parse_status},
+    values::{EntryChange, TagChange, instance_key, parse_lease_id, parse_status},
 };
 
 /// The instance that a command works on.
@@ -24,8 +24,16 @@ struct TargetArgs {
 }
 
 impl TargetArgs {
-    fn key(&self, session: &Session, command: &str) -> Result<v1::InstanceKey, Failure> {
-        existing_instance_key(session.namespace.as_deref(), &self.service, self.id.as_deref(), command)
+    /// Returns the key, which must have an id. `command` is the name of the command, for the error message.
+    fn key(&self, namespace: Option<&str>, command: &str) -> Result<v1::InstanceKey, Failure> {
+        let service = &self.service;
+        let key = instance_key(namespace, service, self.id.as_deref())?;
+        if key.id.is_empty() {
+            return Err(Failure::Usage(format!(
+                "missing instance id: use `roster {command} {service} ID`; `roster list {service}` shows the ids"
+            )));
+        }
+        Ok(key)
     }
 }
 
@@ -53,7 +61,7 @@ pub(super) struct DeregisterArgs {
 
 impl DeregisterArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let key = self.target.key(session, "deregister")?;
+        let key = self.target.key(session.namespace.as_deref(), "deregister")?;
         let request = v1::DeregisterRequest {
             key: Some(key.clone()),
             expected_mod_revision: self.expect,
@@ -109,7 +117,7 @@ pub(super) struct UpdateArgs {
 
 impl UpdateArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let key = self.target.key(session, "update")?;
+        let key = self.target.key(session.namespace.as_deref(), "update")?;
         let request = self.request(key.clone())?;
         let response = session.client.update(request).await?;
         let revision = response.instance.as_ref().map_or(0, |record| record.mod_revision);
@@ -154,7 +162,7 @@ impl UpdateArgs {
         }
         for change in self.metadata {
             match change {
-                EntryChange::Set((key, value)) => {
+                EntryChange::Set(key, value) => {
                     request.set_metadata.insert(key, value);
                 }
                 EntryChange::Remove(key) => request.remove_metadata.push(key),
@@ -179,7 +187,7 @@ pub(super) struct GetArgs {
 
 impl GetArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
-        let key = self.target.key(session, "get")?;
+        let key = self.target.key(session.namespace.as_deref(), "get")?;
         let request = v1::GetRequest {
             key: Some(key),
             read: Some(self.read.options()?),
@@ -188,5 +196,19 @@ impl GetArgs {
         let wide = session.output.is_wide();
         let render = || instance::table(response.instance.as_slice(), true, wide, SystemTime::now()).lines();
         session.output.read_result(&response, response.header.as_ref(), render)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn target_requires_an_id() {
+        let target = TargetArgs {
+            service: "web".into(),
+            id: None,
+        };
+        assert!(target.key(None, "get").is_err());
     }
 }

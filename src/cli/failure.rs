@@ -82,17 +82,14 @@ impl Failure {
 /// Formats an RPC error, with advice for the user.
 fn format_call_error(error: &Error) -> String {
     let mut line = error.to_string();
-    if let Some(detail) = error.detail() {
-        for (field, description) in &detail.violations {
-            // Skip violations that the message already mentions; it usually includes the first one.
-            if !line.contains(field.as_str()) || !line.contains(description.as_str()) {
-                line.push_str(&format!("; {field} {description}"));
-            }
+    for (field, description) in error.detail().into_iter().flat_map(|detail| &detail.violations) {
+        // Skip violations that the message already mentions; it usually includes the first one.
+        if !line.contains(field.as_str()) || !line.contains(description.as_str()) {
+            line.push_str(&format!("; {field} {description}"));
         }
     }
     if let Some(advice) = advice(error) {
-        line.push_str("; ");
-        line.push_str(advice);
+        line.push_str(&format!("; {advice}"));
     }
     if error.outcome() == Some(WriteOutcome::Unknown) {
         line.push_str("; the write may have been applied: check before retrying");

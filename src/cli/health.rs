@@ -34,27 +34,26 @@ pub(super) struct HealthArgs {
 
 impl HealthArgs {
     pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let timeout = session.timeout.unwrap_or(TIMEOUT);
         let options = Options {
-            timeout: session.timeout.unwrap_or(TIMEOUT),
-            connect_timeout: session.timeout.unwrap_or(TIMEOUT),
+            timeout,
+            connect_timeout: timeout,
             ..session.client.options().clone()
         };
         let endpoint = session.client.endpoints().first().clone();
         let client = Client::for_node(endpoint.clone(), options);
         let service = if self.ready { READINESS_SERVICE } else { "" };
-        let response = client.health(service).await?;
-        let status = response.status();
+        let status = client.health(service).await?.status();
         if session.output.is_json() {
             let object = serde_json::json!({ "status": status.as_str_name() });
             session.output.line(&object.to_string())?;
         } else {
             session.output.line(status.as_str_name())?;
         }
-        if status == ServingStatus::Serving {
-            Ok(())
-        } else {
+        if status != ServingStatus::Serving {
             let condition = if self.ready { "ready" } else { "healthy" };
-            Err(Failure::Failed(format!("{endpoint} is not {condition}")))
+            return Err(Failure::Failed(format!("{endpoint} is not {condition}")));
         }
+        Ok(())
     }
 }

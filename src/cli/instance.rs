@@ -1,17 +1,20 @@
 //! The options that describe an instance, and the tables that show instances.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    time::{Duration, SystemTime},
+};
 
 use clap::Args;
 use roster_api::{limits::WEIGHT_DEFAULT, v1};
-use roster_client::host_port;
+use roster_client::{Endpoint, Endpoints, host_port};
+use tokio::net::{UdpSocket, lookup_host};
 
 use super::{
-    address::local_address,
-    durations,
     failure::Failure,
     session::Session,
-    table::{Table, or_dash},
+    table::{Table, age_or_dash, duration_or_dash, or_dash},
     values::{instance_key, parse_duration, parse_entry, parse_port, parse_status},
 };
 
@@ -109,6 +112,36 @@ impl InstanceArgs {
     }
 }
 
+/// Returns the source address of the route to the cluster. If no endpoint has a route, returns the last error.
+async fn local_address(endpoints: &Endpoints) -> Result<IpAddr, String> {
+    let mut last_error = String::new();
+    for endpoint in endpoints.as_slice() {
+        match local_address_for(endpoint).await {
+            Ok(address) => return Ok(address),
+            Err(error) => last_error = format!("no route to {endpoint}: {error}"),
+        }
+    }
+    Err(last_error)
+}
+
+async fn local_address_for(endpoint: &Endpoint) -> io::Result<IpAddr> {
+    let mut last_error = io::Error::other("the host name has no address");
+    for remote in lookup_host((endpoint.host(), endpoint.port())).await? {
+        let wildcard: IpAddr = if remote.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let socket = UdpSocket::bind((wildcard, 0)).await?;
+        // Connecting a UDP socket only looks up the route.
+        match socket.connect(remote).await {
+            Ok(()) => return socket.local_addr().map(|local| local.ip()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
 /// Returns the host of a port, which defaults to the instance's address.
 pub(super) fn port_host<'a>(instance: &'a v1::Instance, port: &'a v1::Port) -> &'a str {
     if port.address.is_empty() {
@@ -143,12 +176,11 @@ pub(super) fn status_name(instance: &v1::Instance) -> &'static str {
     }
 }
 
-/// Returns the TTL of an instance's lease, or `permanent`.
 fn ttl_or_permanent(instance: &v1::Instance) -> String {
     if instance.lease_id == 0 {
         "permanent".into()
     } else {
-        durations::or_dash(instance.ttl)
+        duration_or_dash(instance.ttl)
     }
 }
 
@@ -191,7 +223,7 @@ pub(super) fn table(
         .column("WEIGHT", weight)
         .column("ZONE", |record| or_dash(&record.zone))
         .column("TTL", ttl_or_permanent)
-        .column("AGE", |record| durations::since(record.registered_at, now))
+        .column("AGE", |record| age_or_dash(record.registered_at, now))
         .column_if(wide, "PORTS", |record| join(record.ports.iter().map(format_port)))
         .column_if(wide, "REGION", |record| or_dash(&record.region))
         .column_if(wide, "VERSION", |record| or_dash(&record.version))
@@ -200,7 +232,7 @@ pub(super) fn table(
         .column_if(wide, "LEASE", |record| record.lease_id)
         .column_if(wide, "INCARNATION", |record| record.incarnation)
         .column_if(wide, "REVISION", |record| record.mod_revision)
-        .column_if(wide, "UPDATED", |record| durations::since(record.updated_at, now))
+        .column_if(wide, "UPDATED", |record| age_or_dash(record.updated_at, now))
 }
 
 #[cfg(test)]
@@ -274,5 +306,11 @@ mod tests {
         let mut instance = instance();
         instance.status = 99;
         assert_eq!(status_name(&instance), "DOWN");
+    }
+
+    #[tokio::test]
+    async fn local_cluster_gives_loopback_address() {
+        let endpoints = "127.0.0.1:7400".parse().expect("valid endpoints");
+        assert_eq!(local_address(&endpoints).await, Ok(Ipv4Addr::LOCALHOST.into()));
     }
 }

@@ -10,14 +10,13 @@ use roster_api::{
 use roster_client::{DEFAULT_TTL, KeepAlive, KeepAliveEvent};
 
 use super::{
-    durations,
     failure::Failure,
     instance::format_key,
     output::pipe_closed,
     select::ReadArgs,
     session::Session,
     signals::Signals,
-    table::Table,
+    table::{Table, duration_or_dash},
     values::{parse_duration, parse_lease_id},
 };
 
@@ -92,7 +91,7 @@ async fn grant(session: &mut Session, id: Option<i64>, ttl: Duration) -> Result<
     };
     let response = session.client.grant_lease(request).await?;
     let lease = response.lease.unwrap_or_default();
-    let (id, ttl) = (lease.lease_id, durations::or_dash(lease.ttl));
+    let (id, ttl) = (lease.lease_id, duration_or_dash(lease.ttl));
     let line = format!("granted lease {id} (ttl {ttl})");
     session.output.response(&response, || [line])?;
     session.output.note(&format!(
@@ -112,11 +111,10 @@ fn renewal_table(response: &v1::RenewResponse) -> Table<'_, v1::RenewResult> {
     Table::new(&response.results)
         .column("LEASE", |result| result.lease_id)
         .column("OUTCOME", |result| result.outcome().as_str_name())
-        .column("TTL", |result| durations::or_dash(result.ttl))
+        .column("TTL", |result| duration_or_dash(result.ttl))
         .column("INSTANCES", |result| result.instances)
 }
 
-/// Returns an error if a lease was not renewed.
 fn check_renewed(response: &v1::RenewResponse) -> Result<(), Failure> {
     let ids_with = |outcome| {
         let results = response.results.iter().filter(|result| result.outcome() == outcome);
@@ -210,8 +208,8 @@ async fn show(session: &mut Session, lease_id: i64, read: &ReadArgs) -> Result<(
 fn lease_table(leases: &[v1::Lease]) -> Table<'_, v1::Lease> {
     Table::new(leases)
         .column("LEASE", |lease| lease.lease_id)
-        .column("TTL", |lease| durations::or_dash(lease.ttl))
-        .column("REMAINING", |lease| durations::or_dash(lease.remaining))
+        .column("TTL", |lease| duration_or_dash(lease.ttl))
+        .column("REMAINING", |lease| duration_or_dash(lease.remaining))
         .column("INSTANCES", |lease| lease.instances)
         .column("KIND", |lease| if lease.own { "own" } else { "shared" })
 }

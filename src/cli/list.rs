@@ -1,11 +1,17 @@
-//! `roster list`: lists the selected instances.
+//! `roster list`, `roster services` and `roster namespaces`.
 
 use std::time::SystemTime;
 
 use clap::Args;
 use roster_api::v1;
 
-use super::{failure::Failure, instance, select::SelectArgs, session::Session};
+use super::{
+    failure::Failure,
+    instance,
+    select::{ReadArgs, SelectArgs},
+    session::Session,
+    table::Table,
+};
 
 /// Lists instances
 ///
@@ -47,5 +53,71 @@ impl ListArgs {
         let (with_namespace, wide) = (self.select.all_namespaces, session.output.is_wide());
         let render = || instance::table(&response.instances, with_namespace, wide, SystemTime::now()).lines();
         session.output.read_result(&response, response.header.as_ref(), render)
+    }
+}
+
+/// Lists services, with the number of their instances in each status
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster services
+  roster services -A
+  roster services -o json | jq -r '.services[] | select(.up == 0) | .service'")]
+pub(super) struct ServicesArgs {
+    /// Include all namespaces
+    #[arg(long, short = 'A')]
+    all_namespaces: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+impl ServicesArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let request = v1::ListServicesRequest {
+            namespace: session.namespace(),
+            all_namespaces: self.all_namespaces,
+            read: Some(self.read.options()?),
+            ..Default::default()
+        };
+        let response = session.client.list_all_services(request).await?;
+        let wide = session.output.is_wide();
+        session.output.read_result(&response, response.header.as_ref(), || {
+            Table::new(&response.services)
+                .column_if(self.all_namespaces, "NAMESPACE", |summary| &summary.namespace)
+                .column("SERVICE", |summary| &summary.service)
+                .column("UP", |summary| summary.up)
+                .column("STARTING", |summary| summary.starting)
+                .column("DRAINING", |summary| summary.draining)
+                .column("DOWN", |summary| summary.down)
+                .column_if(wide, "REVISION", |summary| summary.mod_revision)
+                .lines()
+        })
+    }
+}
+
+/// Lists the namespaces that have instances
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  roster namespaces")]
+pub(super) struct NamespacesArgs {
+    #[command(flatten)]
+    read: ReadArgs,
+}
+
+impl NamespacesArgs {
+    pub(super) async fn run(self, session: &mut Session) -> Result<(), Failure> {
+        let request = v1::ListNamespacesRequest {
+            read: Some(self.read.options()?),
+            ..Default::default()
+        };
+        let response = session.client.list_all_namespaces(request).await?;
+        session.output.read_result(&response, response.header.as_ref(), || {
+            Table::new(&response.namespaces)
+                .column("NAMESPACE", |summary| &summary.namespace)
+                .column("SERVICES", |summary| summary.services)
+                .column("INSTANCES", |summary| summary.instances)
+                .lines()
+        })
     }
 }

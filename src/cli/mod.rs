@@ -5,12 +5,8 @@
 //!
 //! `failure` defines the exit codes, and `roster --help` documents them.
 
-mod address;
-mod arguments;
 mod bench;
 mod cluster;
-mod completion;
-mod durations;
 mod edit;
 mod failure;
 mod health;
@@ -20,14 +16,12 @@ mod lease;
 mod list;
 mod output;
 mod process;
-mod ready;
 mod register;
 mod resolve;
 mod run;
 mod select;
 #[cfg(feature = "server")]
 mod server;
-mod services;
 mod session;
 mod settings;
 mod signals;
@@ -36,13 +30,214 @@ mod values;
 mod wait;
 mod watch;
 
-use std::process::ExitCode;
+use std::{io, process::ExitCode};
 
-use arguments::Arguments;
-use clap::Parser as _;
+use clap::{CommandFactory, Parser, Subcommand};
+use clap_complete::Shell;
+use tokio::runtime::{Builder, Runtime};
+
+use self::{
+    cluster::ClusterCommand,
+    edit::{DeregisterArgs, GetArgs, UpdateArgs},
+    failure::Failure,
+    health::HealthArgs,
+    lease::LeaseCommand,
+    list::{ListArgs, NamespacesArgs, ServicesArgs},
+    output::Output,
+    register::RegisterArgs,
+    resolve::ResolveArgs,
+    run::RunArgs,
+    session::{GlobalArgs, Session},
+    wait::WaitArgs,
+    watch::WatchArgs,
+};
+
+/// The command line of `roster`.
+#[derive(Parser, Debug)]
+#[command(
+    name = "roster",
+    version,
+    about = "Roster is a service registry: services register their instances, clients list and watch them",
+    after_help = "\
+Examples:
+  roster dev --nodes 3                      # run a whole cluster in one process
+  roster run web --port 8080 -- ./server    # keep ./server registered while it runs
+  roster list web --serving                 # list the instances that accept traffic
+  roster watch web                          # print changes as they happen
+
+Exit codes:
+  0  success
+  1  rejected or failed
+  2  usage error
+  3  cluster unavailable: no leader, quorum or connection
+  4  outcome unknown: the write may have been applied"
+)]
+struct Arguments {
+    #[command(flatten)]
+    global: GlobalArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    #[cfg(feature = "server")]
+    Server(Box<crate::server::ServerOptions>),
+    #[cfg(feature = "server")]
+    Dev(crate::server::DevOptions),
+    Register(Box<RegisterArgs>),
+    Run(Box<RunArgs>),
+    Deregister(DeregisterArgs),
+    Update(UpdateArgs),
+    Get(GetArgs),
+    List(ListArgs),
+    Watch(WatchArgs),
+    Services(ServicesArgs),
+    Namespaces(NamespacesArgs),
+    Resolve(ResolveArgs),
+    Wait(WaitArgs),
+    /// Manages leases
+    #[command(subcommand)]
+    Lease(LeaseCommand),
+    /// Shows the nodes of the cluster, and manages its settings
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
+    Health(HealthArgs),
+    /// Measures the performance of a cluster
+    #[command(subcommand)]
+    Bench(Box<roster_bench::Workload>),
+    /// Prints a script that completes commands and options in a shell
+    #[command(after_help = "\
+Examples:
+  source <(roster completion bash)
+  roster completion zsh > ~/.zfunc/_roster
+  roster completion fish > ~/.config/fish/completions/roster.fish")]
+    Completion {
+        /// Name of the shell
+        shell: Shell,
+    },
+}
 
 /// Parses the process arguments, runs the command and returns its exit code.
-#[must_use]
 pub fn main() -> ExitCode {
-    Arguments::parse().run()
+    let Arguments { global, command } = Arguments::parse();
+    let output = match &command {
+        // A server must not block on standard error if the pipe is full.
+        #[cfg(feature = "server")]
+        Command::Server(_) | Command::Dev(_) => {
+            let stderr = io::LineWriter::new(crate::telemetry::Stderr);
+            Output::new(global.output, io::stdout(), stderr)
+        }
+        _ => Output::new(global.output, io::BufWriter::new(io::stdout()), io::stderr()),
+    };
+    let mut session = Session::new(global, output);
+    let result = command.run(&mut session);
+    match result.and_then(|code| session.output.flush().map(|()| code)) {
+        Ok(code) => code,
+        Err(failure) => {
+            session.output.fatal_error(&failure);
+            failure.exit_code().into()
+        }
+    }
+}
+
+impl Command {
+    fn run(self, session: &mut Session) -> Result<ExitCode, Failure> {
+        match self {
+            #[cfg(feature = "server")]
+            Self::Server(options) => server::run(*options, &mut session.output),
+            #[cfg(feature = "server")]
+            Self::Dev(options) => server::run_dev(&options, &mut session.output),
+            Self::Completion { shell } => {
+                let mut script = Vec::new();
+                clap_complete::generate(shell, &mut Arguments::command(), "roster", &mut script);
+                session.output.bytes(&script)
+            }
+            Self::Run(args) => return block_on(args.run(session)),
+            Self::Register(args) => block_on(args.run(session)),
+            Self::Deregister(args) => block_on(args.run(session)),
+            Self::Update(args) => block_on(args.run(session)),
+            Self::Get(args) => block_on(args.run(session)),
+            Self::List(args) => block_on(args.run(session)),
+            Self::Watch(args) => block_on(args.run(session)),
+            Self::Services(args) => block_on(args.run(session)),
+            Self::Namespaces(args) => block_on(args.run(session)),
+            Self::Resolve(args) => block_on(args.run(session)),
+            Self::Wait(args) => block_on(args.run(session)),
+            Self::Lease(args) => block_on(args.run(session)),
+            Self::Cluster(args) => block_on(args.run(session)),
+            Self::Health(args) => block_on(args.run(session)),
+            // Benchmarks use one thread per CPU.
+            Self::Bench(workload) => build(&mut Builder::new_multi_thread())?.block_on(bench::run(*workload, session)),
+        }?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Runs a command on a runtime with worker threads, so that a blocked terminal can't delay lease renewals.
+fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = build(Builder::new_multi_thread().worker_threads(2))?;
+    let result = runtime.block_on(command);
+    // Don't wait for DNS lookups that have timed out.
+    runtime.shutdown_background();
+    result
+}
+
+fn build(builder: &mut Builder) -> Result<Runtime, Failure> {
+    let result = builder.enable_all().build();
+    result.map_err(|error| Failure::Failed(format!("cannot start the tokio runtime: {error}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{output::Format, *};
+
+    #[test]
+    fn command_definition_is_valid() {
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn every_command_has_help_and_examples() {
+        fn check(command: &clap::Command, path: &str) {
+            for sub in command.get_subcommands() {
+                let path = format!("{path} {}", sub.get_name());
+                if sub.has_subcommands() {
+                    check(sub, &path);
+                    continue;
+                }
+                assert!(sub.get_about().is_some(), "{path} has no help");
+                let examples = sub.get_after_help().map(ToString::to_string).unwrap_or_default();
+                assert!(examples.contains("Examples:"), "{path} has no examples");
+                assert!(examples.contains("  roster "), "{path} has no examples");
+            }
+        }
+        check(&Arguments::command(), "roster");
+    }
+
+    #[test]
+    fn global_options_work_before_and_after_command() {
+        for args in [["roster", "-o", "json", "list"], ["roster", "list", "-o", "json"]] {
+            let arguments = Arguments::try_parse_from(args).unwrap();
+            assert_eq!(arguments.global.output, Format::Json);
+        }
+    }
+
+    #[test]
+    fn contradictory_arguments_are_usage_errors() {
+        for args in [
+            &["roster", "register", "web", "--ttl", "5s", "--permanent"][..],
+            &["roster", "register", "web", "--lease", "3", "--hold"],
+            &["roster", "register"],
+            &["roster", "run", "web"],
+            &["roster", "list", "--all", "--prefix", "a"],
+            &["roster", "list", "--endpoints", "::1"],
+            &["roster", "list", "--timeout", "10"],
+            &["roster", "wait", "web"],
+            &["roster", "list", "-o", "yaml"],
+        ] {
+            let error = Arguments::try_parse_from(args).expect_err("the arguments are invalid");
+            assert_eq!(error.exit_code(), 2, "{args:?}");
+        }
+    }
 }

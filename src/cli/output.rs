@@ -4,32 +4,41 @@
 //! in `roster watch | head -1`, the command exits without an error.
 
 use std::{
-    io::{self, BufWriter, IsTerminal as _, Write},
+    io::{self, IsTerminal as _, Write},
     time::Duration,
 };
 
+use clap::ValueEnum;
 use prost::Name;
 use roster_api::v1;
 use roster_client::Error;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
-    arguments::Format,
-    durations,
     failure::{ErrorObject, Failure},
     json::Json,
+    table::duration_or_dash,
 };
 
 /// The interval at which [`pipe_closed`] polls standard output.
 const PIPE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The output of a command.
+/// The output format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+pub(super) enum Format {
+    /// A table.
+    #[default]
+    Table,
+    /// A table with more columns.
+    Wide,
+    /// One JSON object per line.
+    Json,
+}
+
 pub(super) struct Output {
     stdout: Box<dyn Write + Send>,
     stderr: Box<dyn Write + Send>,
     format: Format,
-    stderr_is_terminal: bool,
-    has_progress_line: bool,
 }
 
 impl Output {
@@ -42,23 +51,7 @@ impl Output {
             stdout: Box::new(stdout),
             stderr: Box::new(stderr),
             format,
-            stderr_is_terminal: false,
-            has_progress_line: false,
         }
-    }
-
-    /// Writes to the standard output and standard error of this process.
-    pub(super) fn stdio(format: Format) -> Self {
-        Self {
-            stderr_is_terminal: io::stderr().is_terminal(),
-            ..Self::new(format, BufWriter::new(io::stdout()), io::stderr())
-        }
-    }
-
-    /// Like [`Output::stdio`], but never blocks on standard error, because a full pipe must not hang a server.
-    #[cfg(feature = "server")]
-    pub(super) fn server_stdio(format: Format) -> Self {
-        Self::new(format, io::stdout(), io::LineWriter::new(crate::telemetry::Stderr))
     }
 
     pub(super) fn is_json(&self) -> bool {
@@ -103,7 +96,7 @@ impl Output {
         self.response(response, render)?;
         if let Some(header) = header.filter(|header| header.stale) {
             let age = match header.age {
-                Some(_) => format!("at most {} old", durations::or_dash(header.age)),
+                Some(_) => format!("at most {} old", duration_or_dash(header.age)),
                 None => "of unknown age".into(),
             };
             let (node, revision) = (&header.node, header.revision);
@@ -127,22 +120,6 @@ impl Output {
         }
     }
 
-    /// Replaces the progress line on a terminal. Without a terminal, progress is only written if `force` is true.
-    pub(super) fn progress(&mut self, text: &str, force: bool) {
-        if self.stderr_is_terminal {
-            self.has_progress_line = true;
-            self.write_stderr(&format!("\r{text}\x1b[K"));
-        } else if force {
-            self.write_stderr(&format!("roster: {text}\n"));
-        }
-    }
-
-    pub(super) fn clear_progress(&mut self) {
-        if std::mem::take(&mut self.has_progress_line) {
-            self.write_stderr("\r\x1b[K");
-        }
-    }
-
     /// Writes a non-fatal error, followed by its consequence, such as "trying again".
     pub(super) fn recoverable_error(&mut self, consequence: &str, error: &Error) {
         if self.is_json() {
@@ -152,8 +129,7 @@ impl Output {
         }
     }
 
-    /// Writes a fatal error.
-    pub(super) fn failure(&mut self, failure: &Failure) {
+    pub(super) fn fatal_error(&mut self, failure: &Failure) {
         match failure {
             Failure::ClosedPipe => {}
             failure if self.is_json() => self.write_error_object(&failure.object()),
@@ -167,7 +143,7 @@ impl Output {
         self.write_stderr(&format!("{json}\n"));
     }
 
-    fn write_stderr(&mut self, text: &str) {
+    pub(super) fn write_stderr(&mut self, text: &str) {
         // There is nowhere to report a failed write to standard error.
         self.stderr.write_all(text.as_bytes()).ok();
     }
@@ -239,7 +215,7 @@ pub(super) mod tests {
         let mut output = Output::new(Format::Table, ClosedWriter, err.clone());
         let failure = output.line("anything").expect_err("the pipe is closed");
         assert_eq!(failure.exit_code(), 0);
-        output.failure(&failure);
+        output.fatal_error(&failure);
         assert_eq!(err.text(), "");
     }
 
@@ -254,23 +230,13 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn progress_without_terminal_must_be_requested() {
-        let err = SharedBuffer::default();
-        let mut output = Output::new(Format::Json, io::sink(), err.clone());
-        output.progress("halfway", false);
-        output.progress("there", true);
-        output.clear_progress();
-        assert_eq!(err.text(), "roster: there\n");
-    }
-
-    #[test]
     fn errors_follow_output_format() {
         let failure = Failure::Failed("no".into());
         let err = SharedBuffer::default();
-        Output::new(Format::Table, io::sink(), err.clone()).failure(&failure);
+        Output::new(Format::Table, io::sink(), err.clone()).fatal_error(&failure);
         assert_eq!(err.text(), "error: no\n");
         let err = SharedBuffer::default();
-        Output::new(Format::Json, io::sink(), err.clone()).failure(&failure);
+        Output::new(Format::Json, io::sink(), err.clone()).fatal_error(&failure);
         let object: serde_json::Value = serde_json::from_str(&err.text()).unwrap();
         assert_eq!(object["message"], "no");
     }

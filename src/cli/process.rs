@@ -18,14 +18,9 @@ use tokio::process::{Child, Command};
 
 use super::{failure::Failure, signals::Signals};
 
-/// The shell's exit code for "command not found".
-const NOT_FOUND: u8 = 127;
-/// The shell's exit code for "cannot execute".
-const NOT_EXECUTABLE: u8 = 126;
 /// Shells report a process that was killed by signal N with exit code 128 + N.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
-/// The signals that are forwarded to the child.
 pub(super) const FORWARDED_SIGNALS: &[Signal] = &[
     Signal::INT,
     Signal::TERM,
@@ -39,11 +34,9 @@ pub(super) const FORWARDED_SIGNALS: &[Signal] = &[
 pub(super) fn spawn(argv: &[OsString]) -> Result<Child, Failure> {
     let (program, arguments) = argv.split_first().expect("clap requires a command");
     Command::new(program).args(arguments).spawn().map_err(|error| {
-        let code = if error.kind() == io::ErrorKind::NotFound {
-            NOT_FOUND
-        } else {
-            NOT_EXECUTABLE
-        };
+        // Shells use these exit codes for "command not found" and "cannot execute".
+        let is_missing = error.kind() == io::ErrorKind::NotFound;
+        let code = if is_missing { 127 } else { 126 };
         Failure::CannotStart(format!("cannot start {}: {error}", program.to_string_lossy()), code)
     })
 }
@@ -87,8 +80,7 @@ fn is_foreground(stat: &str) -> bool {
     matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
 }
 
-/// Converts the child's exit status to our own exit code.
-pub(super) fn exit_for_status(status: ExitStatus) -> ExitCode {
+pub(super) fn exit_code(status: ExitStatus) -> ExitCode {
     let code = status
         .code()
         .or_else(|| status.signal().map(|signal| SIGNAL_EXIT_BASE + signal))
@@ -97,7 +89,7 @@ pub(super) fn exit_for_status(status: ExitStatus) -> ExitCode {
 }
 
 /// Returns the exit code to use if a signal arrives before the child starts.
-pub(super) fn exit_for_signal(signal: Signal) -> ExitCode {
+pub(super) fn signal_exit_code(signal: Signal) -> ExitCode {
     ExitCode::from(u8::try_from(SIGNAL_EXIT_BASE + signal.as_raw()).unwrap_or(u8::MAX))
 }
 
@@ -126,7 +118,7 @@ mod tests {
             let mut child = spawn(&argv(&["sh", "-c", script])).unwrap();
             let mut signals = Signals::listen(FORWARDED_SIGNALS).unwrap();
             let status = supervise(&mut child, &mut signals).await.unwrap();
-            assert_eq!(exit_for_status(status), ExitCode::from(code), "{script}");
+            assert_eq!(exit_code(status), ExitCode::from(code), "{script}");
         }
     }
 

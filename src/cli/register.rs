@@ -13,12 +13,12 @@ use roster_api::{
 use roster_client::{Registration, RegistrationState};
 
 use super::{
-    durations,
     failure::Failure,
     instance::{self, InstanceArgs},
     output::{Output, pipe_closed},
     session::Session,
     signals::Signals,
+    table::duration_or_dash,
     values::parse_lease_id,
 };
 
@@ -86,12 +86,12 @@ fn print_response(session: &mut Session, response: &v1::RegisterResponse) -> Res
     if session.output.is_json() {
         return session.output.message(response);
     }
-    let instance = response.instance.clone().unwrap_or_default();
-    let key = instance.key.clone().unwrap_or_default();
     if session.output.is_wide() {
         let table = instance::table(response.instance.as_slice(), true, true, SystemTime::now());
         return session.output.lines(table.lines());
     }
+    let instance = response.instance.clone().unwrap_or_default();
+    let key = instance.key.clone().unwrap_or_default();
     let outcome = match response.outcome() {
         Outcome::Created => "created",
         Outcome::Changed => "changed",
@@ -102,7 +102,7 @@ fn print_response(session: &mut Session, response: &v1::RegisterResponse) -> Res
     };
     let lease = match instance.lease_id {
         0 => "permanent".to_owned(),
-        id => format!("lease {id}, ttl {}", durations::or_dash(instance.ttl)),
+        id => format!("lease {id}, ttl {}", duration_or_dash(instance.ttl)),
     };
     session.output.line(&format!(
         "registered {} at {} ({outcome}; {lease}; revision {})",
@@ -226,7 +226,7 @@ mod tests {
     use std::io;
 
     use super::{
-        super::{arguments::Format, output::tests::SharedBuffer},
+        super::output::{Format, tests::SharedBuffer},
         *,
     };
     use roster_client::Clock;

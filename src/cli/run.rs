@@ -11,12 +11,12 @@ use roster_api::{
     v1::{self, instance::Status},
 };
 use roster_client::{DEFAULT_TTL, Registration, RegistrationState};
+use tokio::{net::TcpStream, time::timeout};
 
 use super::{
     failure::Failure,
-    instance::{InstanceArgs, format_key},
+    instance::{InstanceArgs, format_key, port_host},
     process::{self, FORWARDED_SIGNALS},
-    ready,
     register::{RegistrationReporter, ensure_id},
     session::Session,
     signals::Signals,
@@ -24,6 +24,9 @@ use super::{
 
 /// The retry interval for detecting the local address, which fails until an endpoint's host name resolves.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between attempts to connect to the command's port, and the timeout of each attempt.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for deregistering after the command has exited. It is short because waiting here delays a supervisor's
 /// restart of the command.
 const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,7 +74,7 @@ impl RunArgs {
         if self.require {
             tokio::select! {
                 result = registrar.register() => result?,
-                signal = signals.next_terminating() => return Ok(process::exit_for_signal(signal)),
+                signal = signals.next_terminating() => return Ok(process::signal_exit_code(signal)),
             }
         } else if self.instance.address.is_some() {
             // Set `pending_port` for the warning below. This is skipped without `--address`, because detecting the
@@ -91,7 +94,7 @@ impl RunArgs {
             // On a further signal, exit immediately and let the lease expire.
             _ = signals.next_terminating() => {}
         }
-        result.map(process::exit_for_status)
+        result.map(process::exit_code)
     }
 }
 
@@ -109,7 +112,7 @@ impl Registrar<'_> {
     async fn prepare_record(&mut self) -> Result<v1::Instance, Failure> {
         let mut instance = self.args.instance.record(self.session).await?;
         ensure_id(&mut instance);
-        self.pending_port = ready::tcp_port(&instance).filter(|_| !self.args.no_wait);
+        self.pending_port = tcp_port(&instance).filter(|_| !self.args.no_wait);
         if self.pending_port.is_some() {
             instance.set_status(Status::Starting);
         }
@@ -143,7 +146,7 @@ impl Registrar<'_> {
 
     async fn warn_if_port_is_open(&mut self) {
         if let Some(address @ (host, port)) = &self.pending_port
-            && ready::accepts_connections(address).await
+            && accepts_connections(address).await
         {
             self.session.output.note(&format!(
                 "{host}:{port} is already in use; the instance may be marked UP before the command is ready"
@@ -162,7 +165,7 @@ impl Registrar<'_> {
         let mut reporter = RegistrationReporter::default();
         loop {
             tokio::select! {
-                Some(()) = OptionFuture::from(self.pending_port.as_ref().map(ready::wait_until_open)) => {
+                Some(()) = OptionFuture::from(self.pending_port.as_ref().map(wait_until_open)) => {
                     self.pending_port = None;
                     let status = self.args.instance.status.unwrap_or(Status::Up);
                     registration.update(|instance| instance.set_status(status));
@@ -182,7 +185,7 @@ impl Registrar<'_> {
     async fn deregister(self) {
         let Some(registration) = self.registration else { return };
         let key = format_key(registration.key());
-        let error = match tokio::time::timeout(DEREGISTER_TIMEOUT, registration.close()).await {
+        let error = match timeout(DEREGISTER_TIMEOUT, registration.close()).await {
             Ok(Ok(_)) => return,
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("no response within {}", format_duration(DEREGISTER_TIMEOUT)),
@@ -190,5 +193,66 @@ impl Registrar<'_> {
         let ttl = format_duration(self.args.instance.ttl.unwrap_or(DEFAULT_TTL));
         let note = format!("could not deregister {key}: {error}; its lease expires within {ttl}");
         self.session.output.note(&note);
+    }
+}
+
+/// Returns the host and number of the first port that isn't UDP.
+fn tcp_port(instance: &v1::Instance) -> Option<(String, u16)> {
+    let port = instance
+        .ports
+        .iter()
+        .find(|port| !port.protocol.eq_ignore_ascii_case("udp"))?;
+    Some((port_host(instance, port).into(), port.number.try_into().ok()?))
+}
+
+async fn accepts_connections((host, port): &(String, u16)) -> bool {
+    let connect = TcpStream::connect((host.as_str(), *port));
+    matches!(timeout(CONNECT_TIMEOUT, connect).await, Ok(Ok(_)))
+}
+
+async fn wait_until_open(tcp_port: &(String, u16)) {
+    while !accepts_connections(tcp_port).await {
+        tokio::time::sleep(CONNECT_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    fn port(number: i32, protocol: &str, address: &str) -> v1::Port {
+        v1::Port {
+            number,
+            protocol: protocol.into(),
+            address: address.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn tcp_port_skips_udp_ports() {
+        let mut instance = v1::Instance {
+            address: "10.0.0.7".into(),
+            ports: vec![port(53, "UDP", ""), port(80, "tcp", ""), port(90, "", "10.0.0.8")],
+            ..Default::default()
+        };
+        assert_eq!(tcp_port(&instance), Some(("10.0.0.7".into(), 80)));
+        instance.ports.remove(1);
+        assert_eq!(tcp_port(&instance), Some(("10.0.0.8".into(), 90)));
+        instance.ports.truncate(1);
+        assert_eq!(tcp_port(&instance), None);
+    }
+
+    #[tokio::test]
+    async fn port_is_open_while_a_listener_exists() {
+        // No other test uses this address, so the port stays free after the listener is dropped.
+        let listener = TcpListener::bind("127.0.0.2:0").await.expect("a port");
+        let number = listener.local_addr().expect("bound").port();
+        let tcp_port = ("127.0.0.2".to_owned(), number);
+        wait_until_open(&tcp_port).await;
+        drop(listener);
+        assert!(!accepts_connections(&tcp_port).await);
     }
 }

@@ -26,7 +26,6 @@ pub(super) struct ReadArgs {
 }
 
 impl ReadArgs {
-    /// Returns the read options for a request.
     pub(super) fn options(&self) -> Result<v1::ReadOptions, Failure> {
         if self.max_age.is_some() && !self.stale {
             return Err(Failure::Usage(
@@ -68,7 +67,7 @@ pub(super) struct SelectArgs {
     prefix: Option<String>,
     /// Select all services (the default)
     #[arg(long, conflicts_with_all = ["services", "prefix"])]
-    pub(super) all: bool,
+    all: bool,
     /// Include all namespaces
     #[arg(long, short = 'A')]
     pub(super) all_namespaces: bool,
@@ -98,7 +97,6 @@ pub(super) struct SelectArgs {
 }
 
 impl SelectArgs {
-    /// Returns the selector for these options.
     pub(super) fn selector(&self, session: &Session) -> Result<v1::Selector, Failure> {
         if let Some(name) = self.services.iter().find(|name| name.contains('/')) {
             return Err(Failure::Usage(format!(

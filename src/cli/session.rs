@@ -1,12 +1,39 @@
-//! The context in which commands run: a client, a namespace and the output.
+//! The global options, and the context in which commands run: a client, a namespace and the output.
 
 use std::time::Duration;
 
-use roster_client::{Client, Options};
+use clap::Args;
+use roster_client::{Client, DEFAULT_ENDPOINTS, Endpoints, Options};
 
-use super::{arguments::GlobalArgs, output::Output};
+use super::{
+    output::{Format, Output},
+    values,
+};
 
-/// The context in which one command runs.
+/// The options that all commands accept.
+#[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Global options")]
+pub(super) struct GlobalArgs {
+    /// Client addresses of the nodes, tried in turn; a bare port reuses the preceding host
+    #[arg(
+        long,
+        global = true,
+        value_name = "HOST:PORT,…",
+        env = "ROSTER_ENDPOINTS",
+        default_value = DEFAULT_ENDPOINTS
+    )]
+    endpoints: Endpoints,
+    /// Namespace to use [default: default]
+    #[arg(long, short, global = true, value_name = "NAME", env = "ROSTER_NAMESPACE")]
+    namespace: Option<String>,
+    /// Output format
+    #[arg(long, short, global = true, value_enum, value_name = "FORMAT", default_value_t)]
+    pub(super) output: Format,
+    /// Timeout of a call, including retries [default: 10s; health and cluster status: 2s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = values::parse_nonzero_duration)]
+    timeout: Option<Duration>,
+}
+
 pub(super) struct Session {
     pub(super) client: Client,
     /// The namespace given on the command line. `None` means `default`.

@@ -28,11 +28,11 @@ Examples:
   roster cluster settings instances=500000 leases=200000
   roster cluster settings format-max=1       # before an upgrade, so that you can roll back
   roster cluster settings format-max=auto    # after the upgrade",
-    range(&limits::INSTANCES_MAX_RANGE),
-    range(&limits::LEASES_MAX_RANGE),
-    range(&limits::INSTANCES_PER_LEASE_MAX_RANGE),
-    range(&limits::FENCES_MAX_RANGE),
-    range(&limits::REMEMBERED_REQUESTS_MAX_RANGE),
+    format_range(&limits::INSTANCES_MAX_RANGE),
+    format_range(&limits::LEASES_MAX_RANGE),
+    format_range(&limits::INSTANCES_PER_LEASE_MAX_RANGE),
+    format_range(&limits::FENCES_MAX_RANGE),
+    format_range(&limits::REMEMBERED_REQUESTS_MAX_RANGE),
 ))]
 pub(super) struct SettingsArgs {
     /// Settings to change
@@ -58,13 +58,11 @@ impl SettingsArgs {
     }
 }
 
-/// Formats a range for the help.
-fn range(range: &RangeInclusive<i64>) -> String {
+fn format_range(range: &RangeInclusive<i64>) -> String {
     format!("{} to {}", range.start(), range.end())
 }
 
-/// Returns the limits with their names.
-fn limits(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] {
+fn named_limits(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] {
     let v1::Settings {
         max_instances,
         max_leases,
@@ -84,7 +82,7 @@ fn limits(settings: &mut v1::Settings) -> [(&'static str, &mut Option<i64>); 5] 
 
 fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
     let mut rows = vec![["SETTING", "VALUE"].map(String::from)];
-    for (name, limit) in limits(&mut settings) {
+    for (name, limit) in named_limits(&mut settings) {
         rows.push([name.to_owned(), limit.unwrap_or_default().to_string()]);
     }
     let format_max = match settings.format_max.unwrap_or_default() {
@@ -95,7 +93,6 @@ fn rows(mut settings: v1::Settings) -> Vec<[String; 2]> {
     rows
 }
 
-/// Checks one `NAME=VALUE`.
 fn validate(text: &str) -> Result<String, String> {
     set(&mut v1::Settings::default(), text).map(|()| text.to_owned())
 }
@@ -113,7 +110,7 @@ fn set(settings: &mut v1::Settings, text: &str) -> Result<(), String> {
         return set_once(&mut settings.format_max, format, name);
     }
     let mut names = Vec::new();
-    for (limit_name, limit) in limits(settings) {
+    for (limit_name, limit) in named_limits(settings) {
         if limit_name == name {
             let number = value.parse().ok().filter(|&number| number > 0);
             let number = number.ok_or_else(|| format!("invalid number {value:?}: expected a number above 0"))?;

@@ -1,6 +1,9 @@
-//! Aligned columns without borders or trailing spaces.
+//! Tables with aligned columns, without borders or trailing spaces, and the formats of their cells.
+
+use std::time::{Duration, SystemTime};
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Width, presets};
+use roster_api::time::{duration_from_proto, format_duration};
 
 /// The number of spaces between two columns.
 const GAP: u16 = 2;
@@ -44,7 +47,6 @@ pub(super) struct Columns {
 }
 
 impl Columns {
-    /// Formats rows as aligned lines.
     pub(super) fn lines(&mut self, rows: &[impl AsRef<[String]>]) -> Vec<String> {
         let mut table = comfy_table::Table::new();
         table.load_style(presets::NOTHING);
@@ -63,9 +65,32 @@ impl Columns {
     }
 }
 
-/// Returns `text`, or `-` if it is empty.
 pub(super) fn or_dash(text: &str) -> String {
     if text.is_empty() { "-" } else { text }.into()
+}
+
+/// Formats an age like [`format_duration`], truncated to whole seconds. Sub-second ages keep their milliseconds.
+pub(super) fn format_age(duration: Duration) -> String {
+    if duration.as_secs() == 0 {
+        format_duration(duration)
+    } else {
+        format_duration(Duration::from_secs(duration.as_secs()))
+    }
+}
+
+pub(super) fn duration_or_dash(duration: Option<prost_types::Duration>) -> String {
+    duration
+        .and_then(duration_from_proto)
+        .map_or_else(|| "-".into(), format_duration)
+}
+
+/// Formats the time since a wall-clock timestamp, or returns `-` if there is none. A timestamp in the future (clock
+/// skew) has an age of zero.
+pub(super) fn age_or_dash(timestamp: Option<prost_types::Timestamp>, now: SystemTime) -> String {
+    match timestamp.map(SystemTime::try_from) {
+        Some(Ok(time)) => format_age(now.duration_since(time).unwrap_or_default()),
+        _ => "-".into(),
+    }
 }
 
 /// Escapes control characters, so that a cell can't break the line or control the terminal.
@@ -83,6 +108,8 @@ fn escape_control(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use roster_api::time::duration_to_json;
+
     use super::*;
 
     fn row(cells: &[&str]) -> Vec<String> {
@@ -130,5 +157,37 @@ mod tests {
         let mut columns = Columns::default();
         assert_eq!(columns.lines(&[row(&["+", "long-name", "UP"])]), ["+  long-name  UP"]);
         assert_eq!(columns.lines(&[row(&["-", "x", "UP"])]), ["-  x          UP"]);
+    }
+
+    #[test]
+    fn durations_are_formatted_briefly() {
+        for (ms, text) in [
+            (0, "0ms"),
+            (250, "250ms"),
+            (1_000, "1s"),
+            (1_500, "1.5s"),
+            (15_000, "15s"),
+            (59_999, "59.999s"),
+            (60_000, "1m"),
+            (90_000, "1m30s"),
+            (3_600_000, "1h"),
+            (7_500_000, "2h5m"),
+            (86_400_000, "1d"),
+            (273_600_000, "3d4h"),
+        ] {
+            assert_eq!(format_duration(Duration::from_millis(ms)), text);
+        }
+        assert_eq!(format_age(Duration::from_millis(2_345)), "2s");
+        assert_eq!(duration_to_json(Duration::from_millis(1_500)), "1.5s");
+        assert_eq!(duration_to_json(Duration::from_secs(10)), "10s");
+    }
+
+    #[test]
+    fn future_timestamp_has_zero_age() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
+        let timestamp = |seconds| prost_types::Timestamp { seconds, nanos: 0 };
+        assert_eq!(age_or_dash(Some(timestamp(40)), now), "1m");
+        assert_eq!(age_or_dash(Some(timestamp(400)), now), "0ms");
+        assert_eq!(age_or_dash(None, now), "-");
     }
 }

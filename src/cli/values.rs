@@ -6,13 +6,11 @@ use roster_api::v1::{self, r#match::Op};
 
 use super::failure::Failure;
 
-/// Parses a duration, such as `15s`, `1m30s` or `250ms`.
 pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text)
         .map_err(|_| format!("invalid duration {text:?}: expected a value such as 15s, 1m30s or 250ms"))
 }
 
-/// Parses a duration greater than zero, for timeouts.
 pub(super) fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     match parse_duration(text)? {
         Duration::ZERO => Err("must be greater than 0s".into()),
@@ -79,7 +77,7 @@ pub(super) fn one_of(field: &str, values: Vec<String>) -> v1::Match {
 /// A metadata edit: `KEY=VALUE` sets an entry, `KEY-` removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum EntryChange {
-    Set((String, String)),
+    Set(String, String),
     Remove(String),
 }
 
@@ -88,7 +86,7 @@ impl FromStr for EntryChange {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.contains('=') {
-            return parse_entry(text).map(Self::Set);
+            return parse_entry(text).map(|(key, value)| Self::Set(key, value));
         }
         match text.strip_suffix('-') {
             Some(key) if !key.is_empty() => Ok(Self::Remove(key.into())),
@@ -127,7 +125,6 @@ pub(super) fn parse_status(text: &str) -> Result<v1::instance::Status, String> {
         .ok_or_else(|| format!("invalid status {text:?}: expected STARTING, UP, DRAINING or DOWN"))
 }
 
-/// Parses the id of a lease, a number greater than 0.
 pub(super) fn parse_lease_id(text: &str) -> Result<i64, String> {
     let id = text.parse::<i64>().ok().filter(|&id| id > 0);
     id.ok_or_else(|| format!("invalid lease id {text:?}: expected a number greater than 0"))
@@ -194,22 +191,6 @@ pub(super) fn instance_key(
     })
 }
 
-/// Like [`instance_key`], but requires an id. `command` is the name of the command, for the error message.
-pub(super) fn existing_instance_key(
-    namespace: Option<&str>,
-    service: &str,
-    id: Option<&str>,
-    command: &str,
-) -> Result<v1::InstanceKey, Failure> {
-    let key = instance_key(namespace, service, id)?;
-    if key.id.is_empty() {
-        return Err(Failure::Usage(format!(
-            "missing instance id: use `roster {command} {service} ID`; `roster list {service}` shows the ids"
-        )));
-    }
-    Ok(key)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -262,8 +243,7 @@ mod tests {
         assert_eq!("-y".parse(), Ok(TagChange::Remove("y".into())));
         assert!("+".parse::<TagChange>().is_err() && "-".parse::<TagChange>().is_err());
         assert_eq!("k-".parse(), Ok(EntryChange::Remove("k".into())));
-        let entry = ("k-".into(), "v".into());
-        assert_eq!("k-=v".parse(), Ok(EntryChange::Set(entry)));
+        assert_eq!("k-=v".parse(), Ok(EntryChange::Set("k-".into(), "v".into())));
         assert!("k".parse::<EntryChange>().is_err() && "-".parse::<EntryChange>().is_err());
     }
 
@@ -283,7 +263,6 @@ mod tests {
         assert!(parse(None, "web/1", Some("2")).is_err());
         assert!(parse(Some("test"), "prod/web/1", None).is_err());
         assert!(parse(None, "a/b/c/d", None).is_err());
-        assert!(existing_instance_key(None, "web", None, "get").is_err());
     }
 
     #[test]

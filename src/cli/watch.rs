@@ -18,7 +18,7 @@ use super::{
     session::Session,
     signals::Signals,
     table::Columns,
-    values,
+    values::format_position,
 };
 
 /// The default timeout for starting the watch. Once it has started, it retries indefinitely.
@@ -70,9 +70,7 @@ impl WatchArgs {
             }
             match event {
                 WatchEvent::Step(step) => printer.print(&mut session.output, &step)?,
-                WatchEvent::Progress(message) if session.output.is_json() => {
-                    session.output.message(&message)?;
-                }
+                WatchEvent::Progress(message) if session.output.is_json() => session.output.message(&message)?,
                 WatchEvent::Progress(_) => {}
                 WatchEvent::Interrupted(error) => {
                     if let Some(start_timeout) = &mut start_timeout {
@@ -90,10 +88,8 @@ impl WatchArgs {
             session.output.flush()?;
         }
         if let Some(position) = watcher.position() {
-            let position = values::format_position(position);
-            session
-                .output
-                .note(&format!("resume the watch with --after {position}"));
+            let note = format!("resume the watch with --after {}", format_position(position));
+            session.output.note(&note);
         }
         Ok(())
     }
@@ -162,8 +158,7 @@ struct StepPrinter {
 impl StepPrinter {
     fn print(&mut self, output: &mut Output, step: &Step) -> Result<(), Failure> {
         if output.is_json() {
-            let mut messages = step.messages.iter();
-            return messages.try_for_each(|message| output.message(message));
+            return step.messages.iter().try_for_each(|message| output.message(message));
         }
         if let Some(reason) = step.reset {
             let reason = match reason {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use crate::{
     model::{NodeName, limits::INITIAL_MEMBERS_MAX},
-    raft::{KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, Timings},
+    raft::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings},
 };
 
 const CLIENT_ADDR_DEFAULT: &str = "127.0.0.1:7400";
@@ -70,7 +70,6 @@ pub struct Settings {
     pub log_json: Option<bool>,
 }
 
-/// An invalid setting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("--{setting}: {problem}")]
 pub struct ConfigError {
@@ -105,19 +104,14 @@ pub struct PortConfig {
 /// A validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// This node's name.
     pub name: NodeName,
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// The client port.
     pub client: PortConfig,
-    /// The peer port.
     pub peer: PortConfig,
     /// The names and peer addresses of the initial nodes. An empty list means a single-node cluster.
     pub initial_cluster: Vec<(NodeName, String)>,
     /// True if the node may listen on addresses other than loopback.
     pub insecure: bool,
-    /// The heartbeat interval and the election timeouts.
     pub timings: Timings,
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     pub snapshot_after_bytes: u64,
@@ -126,10 +120,7 @@ pub struct Config {
 }
 
 impl Settings {
-    /// Reads a TOML file.
-    ///
-    /// # Errors
-    /// Fails if the file can't be read or contains an unknown key. The error names the file, the line and the key.
+    /// Reads a TOML file. An unknown key is an error, which names the file, the line and the key.
     pub fn read(path: &std::path::Path) -> Result<Self, ConfigError> {
         let to_error = |error: String| ConfigError::new("config", format!("{}: {error}", path.display()));
         let text = fs::read_to_string(path).map_err(|error| to_error(error.to_string()))?;
@@ -159,9 +150,6 @@ impl Settings {
     }
 
     /// Validates the settings and fills in defaults.
-    ///
-    /// # Errors
-    /// Returns an error for the first invalid setting.
     pub fn check(&self) -> Result<Config, ConfigError> {
         let name = match &self.name {
             Some(name) => parse_name("name", name)?,
@@ -197,7 +185,7 @@ impl Settings {
             insecure,
             timings: self.timings()?,
             snapshot_after_bytes: limit("snapshot-after-bytes", self.snapshot_after_bytes, SNAPSHOT_AFTER_BYTES)?,
-            log_kept_entries: limit("log-kept-entries", self.log_kept_entries, KEPT_BEHIND_SNAPSHOT)?,
+            log_kept_entries: limit("log-kept-entries", self.log_kept_entries, LOG_KEPT_ENTRIES)?,
         })
     }
 
@@ -229,9 +217,6 @@ impl Settings {
 impl Config {
     /// Checks that the initial cluster lists this node with its own address. Only needed on first start, because the
     /// list is ignored once the node has data.
-    ///
-    /// # Errors
-    /// Fails if the node is missing from the list or is listed with a different address.
     pub fn check_initial_cluster(&self) -> Result<(), ConfigError> {
         let (name, address) = (&self.name, self.peer.advertise.as_ref().unwrap_or(&self.peer.listen));
         let problem = match self.initial_cluster.iter().find(|entry| entry.0 == *name) {

@@ -1,6 +1,6 @@
 //! Ids and counters, each with its own type so that they can't be confused.
 
-use std::fmt;
+use std::{fmt, num::NonZeroU64};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -21,7 +21,6 @@ macro_rules! u64_newtype {
         impl $name {
             /// Converts to `i64`, because the API has no unsigned 64-bit fields. Values never exceed `i64::MAX`:
             /// parsing rejects larger ones, and counters can't reach them.
-            #[must_use]
             pub fn as_i64(self) -> i64 {
                 i64::try_from(self.0).unwrap_or(i64::MAX)
             }
@@ -57,7 +56,6 @@ u64_newtype! {
 }
 
 impl Revision {
-    /// Returns the next revision.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)
@@ -69,7 +67,6 @@ impl LeaseId {
     pub const FIRST_CALLER_CHOSEN: Self = Self(1 << 62);
 
     /// Returns true if the id is in the range for caller-chosen ids, which extends to `i64::MAX`.
-    #[must_use]
     pub fn is_caller_chosen(self) -> bool {
         self >= Self::FIRST_CALLER_CHOSEN && i64::try_from(self.0).is_ok()
     }
@@ -77,24 +74,20 @@ impl LeaseId {
 
 /// The id of a cluster: a random nonzero number, generated when the cluster is created and printed as 16 hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ClusterId(std::num::NonZeroU64);
+pub struct ClusterId(NonZeroU64);
 
 impl ClusterId {
-    /// Creates an id from a number, or returns `None` for 0, which means "no cluster".
-    #[must_use]
+    /// Returns `None` for 0, which means "no cluster".
     pub fn new(id: u64) -> Option<Self> {
-        std::num::NonZeroU64::new(id).map(Self)
+        NonZeroU64::new(id).map(Self)
     }
 
     /// Parses the 16 hex digits that [`fmt::Display`] prints.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let well_formed = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
         Self::new(u64::from_str_radix(text, 16).ok().filter(|_| well_formed)?)
     }
 
-    /// Returns the id as a number.
-    #[must_use]
     pub fn as_u64(self) -> u64 {
         self.0.get()
     }
@@ -113,27 +106,17 @@ impl fmt::Display for ClusterId {
 pub struct RequestId(pub [u8; 16]);
 
 impl RequestId {
-    /// Hashes a client's `request_id`.
-    #[must_use]
     pub fn of(text: &str) -> Self {
-        Self::hash(&[text.as_bytes()])
+        let mut prefix = [0; 16];
+        prefix.copy_from_slice(&Sha256::digest(text)[..16]);
+        Self(prefix)
     }
 
     /// Derives an instance id (16 hex digits) for the request's instance at `index`. Retries derive the same id.
-    #[must_use]
     pub fn derive_instance_id(&self, index: usize) -> String {
-        let Self(hash) = Self::hash(&[&self.0, &(index as u64).to_le_bytes()]);
+        let index = (index as u64).to_le_bytes();
+        let hash = Sha256::new().chain_update(self.0).chain_update(index).finalize();
         hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    fn hash(parts: &[&[u8]]) -> Self {
-        let mut hasher = Sha256::new();
-        for part in parts {
-            hasher.update(part);
-        }
-        let mut prefix = [0; 16];
-        prefix.copy_from_slice(&hasher.finalize()[..16]);
-        Self(prefix)
     }
 }
 

@@ -3,26 +3,23 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
+use prost::encoding::encoded_len_varint;
 
 use super::{Incarnation, InstanceKey, KeyParts, LeaseId, Metadata, Revision, Tags, Text, Ttl};
 
 /// The status of an instance, as its owner reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Status {
-    /// An instance that is starting and not ready for traffic.
     Starting,
-    /// An instance that serves traffic.
     #[default]
     Up,
-    /// An instance that is finishing in-flight work and accepts no new requests.
+    /// The instance is finishing in-flight work and accepts no new requests.
     Draining,
-    /// An instance that serves no traffic.
     Down,
 }
 
 impl Status {
     /// Returns the name that the API, selectors and the command line use.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Starting => "STARTING",
@@ -33,7 +30,6 @@ impl Status {
     }
 
     /// Returns the status with this name, ignoring case.
-    #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         let all = [Self::Starting, Self::Up, Self::Draining, Self::Down];
         all.into_iter().find(|status| status.name().eq_ignore_ascii_case(name))
@@ -58,7 +54,6 @@ pub struct Port {
 /// Tags and metadata are sorted, so equal records have equal encodings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceSpec {
-    /// The instance's key.
     pub key: InstanceKey,
     /// An IPv4 address, an IPv6 address or a host name.
     pub address: Text,
@@ -66,7 +61,6 @@ pub struct InstanceSpec {
     pub ports: Box<[Port]>,
     /// The instance's share of the traffic, from 0 (none) to 65535.
     pub weight: u32,
-    /// The region in which the instance runs.
     pub region: Text,
     /// The availability zone within the region.
     pub zone: Text,
@@ -74,24 +68,18 @@ pub struct InstanceSpec {
     pub version: Text,
     /// Short labels by which instances can be selected.
     pub tags: Tags,
-    /// Arbitrary key-value pairs.
     pub metadata: Metadata,
-    /// The status that the owner reports.
     pub status: Status,
-    /// The incarnation, which the owner increases each time the instance restarts.
     pub incarnation: Incarnation,
 }
 
 /// A stored instance record. Records are immutable: each change creates a new one.
 #[derive(Debug)]
 pub struct Instance {
-    /// The fields that the owner set.
     pub spec: InstanceSpec,
     /// The id and TTL of the instance's lease, or `None` if the instance is permanent.
     pub lease: Option<(LeaseId, Ttl)>,
-    /// The revision that created the record.
     pub create_revision: Revision,
-    /// The revision of the last change.
     pub mod_revision: Revision,
     /// The time of creation, in Unix milliseconds of the leader's wall clock. For information only.
     pub registered_at_ms: u64,
@@ -105,7 +93,6 @@ pub struct Instance {
 impl InstanceSpec {
     /// Returns the size of these fields in the API's encoding. All field numbers are below 16, so each tag takes one
     /// byte. Empty strings are left out, but the weight is always written.
-    #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         let Self {
             key,
@@ -128,7 +115,7 @@ impl InstanceSpec {
                 protocol,
                 address,
             } = port;
-            delimited_field_len(string_fields_len([name, protocol, address]) + 1 + varint_len(u64::from(*number)))
+            delimited_field_len(string_fields_len([name, protocol, address]) + varint_field_len(u64::from(*number)))
         });
         let entry_len = |(key, value): &(Text, Text)| delimited_field_len(string_fields_len([key, value]));
         delimited_field_len(string_fields_len([namespace.as_str(), service.as_str(), id.as_str()]))
@@ -136,31 +123,26 @@ impl InstanceSpec {
             + ports.sum::<usize>()
             + tags.iter().map(|tag| delimited_field_len(tag.len())).sum::<usize>()
             + metadata.iter().map(entry_len).sum::<usize>()
-            + (1 + varint_len(u64::from(*weight)))
+            + varint_field_len(u64::from(*weight))
             + 2
             + if incarnation.0 == 0 {
                 0
             } else {
-                1 + varint_len(incarnation.0)
+                varint_field_len(incarnation.0)
             }
     }
 }
 
 impl Instance {
     /// Returns true if the instance is up and has a weight above 0, so that a load balancer should use it.
-    #[must_use]
-    pub fn is_serving(&self) -> bool {
+    pub(super) fn is_serving(&self) -> bool {
         self.spec.status == Status::Up && self.spec.weight > 0
     }
 
-    /// Returns the instance's key.
-    #[must_use]
     pub fn key(&self) -> &InstanceKey {
         &self.spec.key
     }
 
-    /// Returns the id of the lease that the instance is attached to, if any.
-    #[must_use]
     pub fn lease_id(&self) -> Option<LeaseId> {
         self.lease.map(|(id, _)| id)
     }
@@ -195,10 +177,9 @@ fn string_fields_len<const N: usize>(fields: [&str; N]) -> usize {
 }
 
 fn delimited_field_len(bytes: usize) -> usize {
-    1 + varint_len(bytes as u64) + bytes
+    varint_field_len(bytes as u64) + bytes
 }
 
-fn varint_len(value: u64) -> usize {
-    let bits = (64 - value.leading_zeros()).max(1);
-    bits.div_ceil(7) as usize
+fn varint_field_len(value: u64) -> usize {
+    1 + encoded_len_varint(value)
 }

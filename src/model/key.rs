@@ -4,7 +4,6 @@ use std::{cmp::Ordering, fmt, ops::Deref, sync::Arc};
 
 use super::{InstanceId, Namespace, ServiceName};
 
-/// The key of a service.
 pub type ServiceKey = (Namespace, ServiceName);
 
 /// The key of an instance: namespace, service and id. Lists are sorted by key.
@@ -14,20 +13,14 @@ pub type ServiceKey = (Namespace, ServiceName);
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct InstanceKey(Arc<KeyParts>);
 
-/// The parts of an [`InstanceKey`].
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyParts {
-    /// The namespace.
     pub namespace: Namespace,
-    /// The service that the instance provides.
     pub service: ServiceName,
-    /// The instance's name within the service.
     pub id: InstanceId,
 }
 
 impl InstanceKey {
-    /// Creates a key.
-    #[must_use]
     pub fn new(namespace: Namespace, service: ServiceName, id: InstanceId) -> Self {
         Self(Arc::new(KeyParts { namespace, service, id }))
     }

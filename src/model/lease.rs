@@ -21,7 +21,6 @@ impl LeaseTime {
     }
 
     /// Returns the time since `earlier`, or zero if `earlier` is later.
-    #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -31,7 +30,6 @@ impl LeaseTime {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ttl(NonZeroU32);
 
-/// An invalid TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must be 1 s to 24 h, in whole milliseconds")]
 pub struct TtlError;
@@ -40,7 +38,6 @@ impl Ttl {
     /// The TTL that applies if a Register request doesn't specify one.
     pub const DEFAULT: Self = Self(NonZeroU32::new(super::limits::TTL_DEFAULT_MS).unwrap());
 
-    /// Creates a TTL from milliseconds.
     pub fn from_ms(ms: u64) -> Result<Self, TtlError> {
         let valid = u32::try_from(ms)
             .ok()
@@ -48,21 +45,16 @@ impl Ttl {
         valid.and_then(NonZeroU32::new).map(Self).ok_or(TtlError)
     }
 
-    /// Returns the TTL in milliseconds.
-    #[must_use]
     pub fn as_ms(self) -> u64 {
         u64::from(self.0.get())
     }
 
-    /// Returns the TTL as a duration.
-    #[must_use]
     pub fn as_duration(self) -> Duration {
         Duration::from_millis(self.as_ms())
     }
 
     /// Returns the interval at which the owner should renew the lease. It is a third of the TTL, so that the lease
     /// survives one failed renewal.
-    #[must_use]
     pub fn renew_after(self) -> Duration {
         self.as_duration() / 3
     }
@@ -72,15 +64,9 @@ impl Ttl {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
     /// A lease that is created and removed together with the instance.
-    Own {
-        /// The lease's TTL.
-        ttl: Ttl,
-    },
+    Own { ttl: Ttl },
     /// An existing lease, which several instances can share.
-    Shared {
-        /// The lease's id.
-        lease_id: LeaseId,
-    },
+    Shared { lease_id: LeaseId },
     /// No lease: the instance stays until it is deregistered.
     Permanent,
 }
@@ -88,9 +74,7 @@ pub enum Hold {
 /// A lease as reported to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// The lease's id.
     pub lease_id: LeaseId,
-    /// The lease's TTL.
     pub ttl: Ttl,
     /// The remaining lease time, or zero if the deadline has passed but the lease hasn't been removed yet.
     pub remaining: Duration,

@@ -5,9 +5,7 @@ use super::{ClusterId, NodeId, NodeName, Revision};
 /// A node in the cluster's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// The node's id.
     pub node_id: NodeId,
-    /// The node's name.
     pub name: NodeName,
     /// The address for peer traffic, as `host:port`.
     pub peer_address: String,
@@ -20,7 +18,6 @@ pub struct Member {
 /// A position in the history of one cluster, after which a watch can resume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
-    /// The cluster to which the history belongs.
     pub cluster_id: ClusterId,
     /// The last revision that the client has seen.
     pub revision: Revision,

@@ -16,16 +16,12 @@ use super::{Text, limits::NAME_MAX_BYTES};
 /// The rule that an invalid name violates.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The text is empty.
     #[error("must not be empty")]
     Empty,
-    /// The text is longer than [`NAME_MAX_BYTES`].
     #[error("is {0} bytes long; at most {NAME_MAX_BYTES} are allowed")]
     TooLong(usize),
-    /// The text contains a character that isn't allowed.
     #[error("contains {0:?}; only letters, digits, '-', '.', '_' are allowed{1}")]
     InvalidCharacter(char, &'static str),
-    /// The text starts or ends with something other than a letter or digit.
     #[error("must start and end with a letter or digit")]
     InvalidStartOrEnd,
 }
@@ -71,14 +67,11 @@ macro_rules! name {
         }
 
         impl $name {
-            /// Parses a name.
             pub fn parse(text: &str) -> Result<Self, NameError> {
                 validate(text, $allow_colon)?;
                 Ok(Self(text.into()))
             }
 
-            /// Returns the name as text.
-            #[must_use]
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -110,7 +103,6 @@ name! {
     Namespace(Arc<str>), allow_colon: false
 }
 name! {
-    /// The name of a service.
     ServiceName(Arc<str>), allow_colon: false
 }
 name! {

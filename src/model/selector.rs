@@ -7,24 +7,18 @@ use super::{Instance, InstanceKey, Namespace, ServiceName};
 /// The services that a selector covers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Scope {
-    /// The services with these names.
     Services(BTreeSet<ServiceName>),
     /// The services whose names start with this non-empty prefix.
     Prefix(String),
-    /// All services.
     All,
 }
 
 /// The field of an instance that a match checks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum MatchField {
-    /// The field `zone`.
     Zone,
-    /// The field `region`.
     Region,
-    /// The field `version`.
     Version,
-    /// The field `status`.
     Status,
     /// Any of the instance's tags.
     Tag,
@@ -48,9 +42,7 @@ pub enum MatchOp {
 /// A condition on one field of an instance.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Match {
-    /// The field to check.
     pub field: MatchField,
-    /// The condition on the field's values.
     pub op: MatchOp,
 }
 
@@ -59,9 +51,8 @@ pub struct Match {
 pub struct Selector {
     /// The namespace to select, or `None` for all namespaces.
     pub namespace: Option<Namespace>,
-    /// The services to which the instance may belong.
     pub scope: Scope,
-    /// True to exclude instances that don't serve traffic ([`Instance::is_serving`]).
+    /// True to select only instances that are up and have a weight above 0.
     pub serving: bool,
     /// Further conditions, all of which must hold.
     pub matches: Vec<Match>,
@@ -70,7 +61,6 @@ pub struct Selector {
 impl Selector {
     /// Returns true if the key is within the selector's namespace and scope. Unlike [`Self::selects`], this doesn't
     /// need the record.
-    #[must_use]
     pub fn covers(&self, key: &InstanceKey) -> bool {
         self.namespace
             .as_ref()
@@ -83,7 +73,6 @@ impl Selector {
     }
 
     /// Returns true if the instance meets all conditions.
-    #[must_use]
     pub fn selects(&self, instance: &Instance) -> bool {
         self.covers(instance.key())
             && (!self.serving || instance.is_serving())

@@ -34,8 +34,6 @@ impl<T: Into<Text>> FromIterator<T> for Tags {
 pub struct Metadata(Box<[(Text, Text)]>);
 
 impl Metadata {
-    /// Returns the value of a key.
-    #[must_use]
     pub fn get(&self, key: &str) -> Option<&Text> {
         let index = self.0.binary_search_by_key(&key, |(key, _)| key).ok()?;
         Some(&self.0[index].1)

@@ -18,8 +18,8 @@ use tokio::{sync::oneshot, time::Instant};
 use super::{
     Node, NodeError,
     batch::{self, Batcher, Call, Next, Queue, Sender, Threshold},
+    clock::nanos,
     error::Failure,
-    forwarder::nanos,
 };
 use crate::{model::LogIndex, raft::Leadership};
 
@@ -45,7 +45,6 @@ struct Progress {
     behind: AtomicBool,
 }
 
-/// A read that waits for a read index.
 pub(super) struct WaitingRead {
     deadline: Instant,
     reply: oneshot::Sender<Result<(), NodeError>>,
@@ -53,14 +52,14 @@ pub(super) struct WaitingRead {
 
 impl Call for WaitingRead {}
 
-/// A handle to the [`Barrier`] task.
 pub(super) struct BarrierHandle {
     reads: Sender<WaitingRead>,
     progress: Arc<Progress>,
 }
 
 impl Node {
-    /// Waits until this node's state reflects every write that was acknowledged before the call.
+    /// Waits until this node's state reflects every write that was acknowledged before the call. The [`Barrier`] task
+    /// requests the index with [`Node::read_index`].
     ///
     /// # Errors
     /// `NoLeader`, `NoQuorum` or `Behind` if the deadline passes first; `Overloaded`; `ShuttingDown`.
@@ -79,7 +78,6 @@ impl Node {
 
     /// Returns an upper bound on the age of this node's state. Returns `None` if the node hasn't heard from a quorum
     /// since it started.
-    #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let requested_at = self.0.barrier.progress.as_of.load(Ordering::Acquire);
         (requested_at != 0).then(|| self.now().saturating_sub(Duration::from_nanos(requested_at)))

@@ -42,9 +42,7 @@ pub(super) trait Batcher {
     fn leadership_changed(&mut self, leadership: &Leadership);
 }
 
-/// The result of [`Batcher::next`].
 pub(super) enum Next<T> {
-    /// A batch has started.
     Batch(BoxFuture<'static, T>),
     /// No batch is ready. Poll again after the next event, or at the given time.
     Wait(Option<Instant>),
@@ -101,11 +99,10 @@ impl Threshold {
     }
 }
 
-/// The sending side of a [`Queue`].
 pub(super) struct Sender<C>(mpsc::Sender<C>);
 
 impl<C> Sender<C> {
-    /// Queues a call, or fails with `Overloaded` or `ShuttingDown`.
+    /// Queues a call without waiting. [`run`] then wakes up and calls [`Batcher::next`].
     pub(super) fn send(&self, call: C) -> Result<(), Failure> {
         self.0.try_send(call).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Failure::Overloaded,

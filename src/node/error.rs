@@ -18,7 +18,6 @@ pub enum NodeError {
     /// The state machine rejected the command. Nothing changed.
     #[error("{rejection}")]
     Rejected {
-        /// The reason for the rejection.
         rejection: Rejection,
         /// The registry's revision at the time of the rejection.
         revision: Revision,
@@ -42,7 +41,6 @@ pub enum NodeError {
     /// The deadline passed after the write was proposed and before it was applied. The write may still take effect.
     #[error("the deadline passed during the write, which may still be applied")]
     OutcomeUnknown,
-    /// An earlier attempt of the write took effect, but its response is no longer available.
     #[error("an earlier attempt of this write was applied, but its response is no longer available")]
     OutcomeEvicted,
     /// The quorum was lost after the write had been proposed, and wasn't restored before the deadline. The write may
@@ -54,7 +52,6 @@ pub enum NodeError {
     TooStale {
         /// An upper bound on the state's age. `None` if the node hasn't heard from a quorum since it started.
         age: Option<Duration>,
-        /// The maximum age that the caller accepts.
         max_age: Duration,
     },
     /// The node is shutting down. Nothing was proposed.
@@ -66,23 +63,13 @@ pub enum NodeError {
         /// The type of call whose queue is full, such as "writes".
         what: &'static str,
     },
-    /// The cluster hasn't reached the requested revision yet.
     #[error("revision {requested} is in the future: the registry is at revision {current}")]
-    RevisionInFuture {
-        /// The requested revision.
-        requested: Revision,
-        /// The registry's current revision.
-        current: Revision,
-    },
+    RevisionInFuture { requested: Revision, current: Revision },
     /// The state that a page token refers to is no longer pinned.
     #[error("the page token has expired; list again from the first page")]
     PageExpired,
-    /// The node has reached its limit of watches.
     #[error("this node has reached its limit of {limit} watches")]
-    TooManyWatches {
-        /// The limit.
-        limit: usize,
-    },
+    TooManyWatches { limit: usize },
     /// Too few voters have free disk space to form a quorum. Nothing was proposed.
     #[error("not enough free disk space on a quorum of nodes")]
     DiskFull,

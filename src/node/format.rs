@@ -41,7 +41,7 @@ fn active_format(node: &Node) -> u32 {
 /// Polls all members, and upgrades the format if they have supported a newer one long enough.
 async fn check(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
     let term = node.raft().leadership().borrow().lead?.term;
-    let allowed = match node.hub().view().state.settings().format_max {
+    let format_max = match node.hub().view().state.settings().format_max {
         0 => u32::MAX,
         max if max <= active_format(node) => return None,
         max => max,
@@ -51,7 +51,7 @@ async fn check(node: &Node, candidate: UpgradeCandidate) -> UpgradeCandidate {
     for (member, _) in members.iter().zip(&formats).filter(|(_, format)| **format == 0) {
         tracing::warn!(node = %member.name, "format upgrade is waiting for an unreachable member");
     }
-    let newest = formats.into_iter().min()?.min(allowed);
+    let newest = formats.into_iter().min()?.min(format_max);
     if newest <= active_format(node) {
         return None;
     }

@@ -1,6 +1,6 @@
 //! A member of the cluster, and the API that the service layer calls.
 //!
-//! `forwarder` sends each call to the current leader, whose `proposer` batches the waiting writes into log entries.
+//! [`forward`] sends each call to the current leader, whose [`proposer`] batches the waiting writes into log entries.
 //! Each node merges the renewals of its clients, runs the read barrier, and pins the registry's state for paginated
 //! lists.
 //!
@@ -15,9 +15,7 @@ mod batch;
 mod clock;
 mod error;
 mod format;
-mod forward_handler;
-mod forwarder;
-mod leader_clock;
+mod forward;
 mod pins;
 mod proposer;
 mod renewals;
@@ -28,11 +26,13 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+pub(crate) use self::forward::CALL_TIMEOUT;
 use self::{
     barrier::{Barrier, BarrierHandle},
     batch::Sender,
-    forwarder::QUORUM_WAIT_TIMEOUT,
-    leader_clock::LeaderClock,
+    clock::LeaderClock,
+    error::Failure,
+    forward::QUORUM_WAIT_TIMEOUT,
     proposer::{Proposer, ProposerHandle},
     renewals::{ClientRenewals, RenewalMerger},
 };
@@ -41,8 +41,6 @@ pub use self::{
     error::NodeError,
     format::FORMAT_DELAY,
     pins::Pins,
-    renewals::Renewed,
-    status::NodeStatus,
 };
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName, Position, Revision, Selector, Term},
@@ -56,25 +54,17 @@ use crate::{
 /// The timeout for each shutdown phase: transferring leadership and draining in-flight calls.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The components and settings of a node.
 pub struct NodeParts {
-    /// The cluster that this node belongs to.
     pub cluster_id: ClusterId,
-    /// The id of this node.
     pub node_id: NodeId,
-    /// The name of this node.
     pub name: NodeName,
-    /// The Raft handle.
     pub raft: Raft,
-    /// The hub that publishes the applied state.
     pub hub: Arc<Hub>,
-    /// The connections to the other nodes.
     pub peers: Arc<Peers>,
-    /// The time source.
     pub clock: Arc<dyn Clock>,
     /// The leader stops proposing if it hasn't heard from a quorum for this long. Set it to the election timeout.
     pub quorum_timeout: Duration,
-    /// The time to wait before upgrading, once all members support a newer format. See [`FORMAT_DELAY`].
+    /// Only tests use another value than [`FORMAT_DELAY`].
     pub format_delay: Duration,
 }
 
@@ -95,15 +85,6 @@ struct Inner {
     tasks: TaskTracker,
 }
 
-/// A point-in-time view of the registry, and its age.
-#[derive(Clone, Debug)]
-pub struct Read {
-    /// The registry's state.
-    pub state: State,
-    /// The consistency guarantee that applies to `state`.
-    pub freshness: Freshness,
-}
-
 /// The consistency guarantee of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
@@ -115,7 +96,6 @@ pub enum Freshness {
 
 impl Node {
     /// Starts the node's tasks.
-    #[must_use]
     pub fn start(parts: NodeParts) -> Self {
         let (proposer_task, proposer) = Proposer::new(parts.raft.clone(), parts.clock.clone(), parts.quorum_timeout);
         let (renewal_queue, renewals) = RenewalMerger::queue();
@@ -143,7 +123,7 @@ impl Node {
     }
 
     /// Returns a point-in-time view of the registry that is as fresh as `options` require.
-    pub async fn read(&self, options: ReadOptions, deadline: Instant) -> Result<Read, NodeError> {
+    pub async fn read(&self, options: ReadOptions, deadline: Instant) -> Result<(State, Freshness), NodeError> {
         let deadline = quorum_deadline(deadline);
         let requested = options.min_revision.unwrap_or_default();
         if options.consistency == Consistency::Linearizable || requested > self.revision() {
@@ -163,8 +143,7 @@ impl Node {
             }
         };
         // Read the age first and the state second, so that a concurrent apply can only make the age an overestimate.
-        let state = self.state();
-        Ok(Read { state, freshness })
+        Ok((self.state(), freshness))
     }
 
     /// Refreshes the local state if it is older than `max_age`. Fails with `TooStale` if it is still too old.
@@ -180,6 +159,8 @@ impl Node {
     }
 
     /// Opens a watch. Waits on the read barrier first if this node hasn't reached the start revision.
+    ///
+    /// [`Hub::publish`] wakes the watch, and [`Watch::next`] returns the changes.
     pub async fn watch(&self, selector: Selector, start: WatchStart, deadline: Instant) -> Result<Watch, NodeError> {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
@@ -202,110 +183,92 @@ impl Node {
     }
 
     /// Performs a ReadIndex round to refresh this node's staleness bound ([`Node::age`]). Ignores failures.
-    pub async fn refresh_age(&self, deadline: Instant) {
+    pub(crate) async fn refresh_age(&self, deadline: Instant) {
         let _ = self.read_barrier(quorum_deadline(deadline)).await;
     }
 
-    /// Returns the time since the node started.
-    #[must_use]
-    pub fn uptime(&self) -> Duration {
+    pub(crate) fn uptime(&self) -> Duration {
         self.now().saturating_sub(self.0.started_at)
     }
 
-    /// Returns the current time on the node's [`Clock`].
     fn now(&self) -> Duration {
         self.0.parts.clock.now()
     }
 
     /// Returns the local state, which may be stale.
-    #[must_use]
     pub fn state(&self) -> State {
         self.hub().view().state.clone()
     }
 
-    /// Returns the revision of the local state.
-    #[must_use]
     pub fn revision(&self) -> Revision {
         self.hub().view().state.revision()
     }
 
-    /// Returns the states pinned for paginated lists.
-    #[must_use]
     pub fn pins(&self) -> &Pins {
         &self.0.pins
     }
 
-    /// Returns the id of the cluster.
-    #[must_use]
-    pub fn cluster_id(&self) -> ClusterId {
+    pub(crate) fn cluster_id(&self) -> ClusterId {
         self.0.parts.cluster_id
     }
 
-    /// Returns the id of this node.
-    #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.0.parts.node_id
     }
 
-    /// Returns the name of this node.
-    #[must_use]
-    pub fn name(&self) -> &NodeName {
+    pub(crate) fn name(&self) -> &NodeName {
         &self.0.parts.name
     }
 
     /// Returns the current term, as far as this node knows.
-    #[must_use]
-    pub fn term(&self) -> Term {
+    pub(crate) fn term(&self) -> Term {
         self.0.leadership.borrow().term
     }
 
-    /// Returns the current leader, if this node knows it.
-    #[must_use]
-    pub fn leader(&self) -> Option<Arc<Member>> {
+    pub(crate) fn leader(&self) -> Option<Arc<Member>> {
         self.0.leadership.borrow().leader_member.clone()
     }
 
-    /// Returns the position of a revision in this cluster's history.
-    #[must_use]
-    pub fn position(&self, revision: Revision) -> Position {
+    fn leader_id(&self) -> Option<NodeId> {
+        self.0.leadership.borrow().leader
+    }
+
+    /// Returns the client error for a failure that won't be retried.
+    fn to_node_error(&self, failure: Failure) -> NodeError {
+        failure.into_error("writes", self.leader().map(|leader| leader.name.clone()))
+    }
+
+    pub(crate) fn position(&self, revision: Revision) -> Position {
         Position {
             cluster_id: self.0.parts.cluster_id,
             revision,
         }
     }
 
-    /// Returns the Raft handle.
-    #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.0.parts.raft
     }
 
-    /// Returns the connections to the other nodes.
-    #[must_use]
-    pub fn peers(&self) -> &Arc<Peers> {
+    pub(crate) fn peers(&self) -> &Arc<Peers> {
         &self.0.parts.peers
     }
 
-    /// Returns the hub that publishes the applied state.
-    #[must_use]
     pub fn hub(&self) -> &Arc<Hub> {
         &self.0.parts.hub
     }
 
     /// Returns a token that is cancelled when the node starts to shut down. Streams must then close.
-    #[must_use]
-    pub fn stopping(&self) -> CancellationToken {
+    pub(crate) fn stopping(&self) -> CancellationToken {
         self.0.stop.clone()
     }
 
     /// Returns the iteration count of the proposer's loop, which runs at least every 100 ms until the node stops.
-    #[must_use]
-    pub fn proposer_iterations(&self) -> u64 {
+    pub(crate) fn proposer_iterations(&self) -> u64 {
         self.0.proposer.iterations()
     }
 
     /// Transfers the leadership if this node is the leader and another voter can take over.
-    pub async fn transfer_leadership(&self) {
+    pub(crate) async fn transfer_leadership(&self) {
         self.raft().transfer_leadership(DRAIN_TIMEOUT).await;
     }
 

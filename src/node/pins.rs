@@ -19,7 +19,6 @@ const PINNED_MAX_BYTES: u64 = 256 << 20;
 const LEASE_BYTES: u64 = 16;
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The states that a node has pinned.
 #[derive(Debug, Default)]
 pub struct Pins(Mutex<Inner>);
 
@@ -60,7 +59,6 @@ impl Pins {
         Some(pin.state.clone())
     }
 
-    /// Unpins the state of a finished list.
     pub fn unpin(&self, id: u64) {
         self.0.lock().pins.retain(|pin| pin.id != id);
     }

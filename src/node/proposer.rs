@@ -31,7 +31,7 @@ use super::{
 use crate::{
     lease_clock::{LeaseClock, TickSchedule},
     model::{LeaseId, LogIndex, Revision, Term},
-    raft::{Committed, Leadership, Raft},
+    raft::{CommittedEntry, Leadership, Raft},
     registry::{CommandReply, RenewalOutcome},
     wire::{log::Proposal, request::Write},
 };
@@ -44,12 +44,10 @@ const RENEWAL_THRESHOLDS: &[Threshold; IN_FLIGHT_MAX] = &[
     Threshold::new(256, Duration::from_millis(20)),
     Threshold::new(ENTRY_MAX_RENEWALS, Duration::from_millis(20)),
 ];
-/// The maximum number of waiting writes.
-const WRITES_MAX: usize = 16_384;
+const WRITE_QUEUE_CAPACITY: usize = 16_384;
 /// The maximum encoded size of the writes that are waiting or in flight.
 const WRITES_MAX_BYTES: usize = 32 << 20;
-/// The maximum number of queued renewal calls.
-const RENEWALS_MAX: usize = 4_096;
+const RENEWAL_QUEUE_CAPACITY: usize = 4_096;
 /// The maximum encoded size of an entry's writes. A single write may exceed it.
 const ENTRY_MAX_BYTES: usize = 5 << 19;
 /// Each write is charged at least this much against `ENTRY_MAX_BYTES`, which limits an entry to 4,096 writes.
@@ -113,7 +111,6 @@ struct Status {
     iterations: AtomicU64,
 }
 
-/// A handle to the [`Proposer`] task.
 pub(super) struct ProposerHandle {
     writes: Sender<WaitingWrite>,
     renewals: Sender<WaitingRenewals>,
@@ -157,7 +154,6 @@ impl ProposerHandle {
         self.status.clock_running.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of iterations of the proposer's loop.
     pub(super) fn iterations(&self) -> u64 {
         self.status.iterations.load(Ordering::Relaxed)
     }
@@ -175,12 +171,13 @@ pub(super) struct FinishedEntry {
     writes: Vec<(Caller<WriteResult>, OwnedSemaphorePermit)>,
     renewals: Vec<WaitingRenewals>,
     ids: Vec<LeaseId>,
-    result: Result<Committed, Failure>,
+    result: Result<CommittedEntry, Failure>,
 }
 
 pub(super) struct Proposer {
     raft: Raft,
     clock: Arc<dyn Clock>,
+    /// Entries are proposed only while the last quorum acknowledgement is at most this old.
     quorum_timeout: Duration,
     status: Arc<Status>,
     lead: Option<LeaderState>,
@@ -249,18 +246,16 @@ impl Batcher for Proposer {
             self.lead = Some(LeaderState {
                 term: lead.term,
                 clock: LeaseClock::begin(base, now),
-                ticks: TickSchedule::new(),
+                ticks: TickSchedule::default(),
             });
         }
     }
 }
 
 impl Proposer {
-    /// Returns a proposer and a handle to it. The leader proposes only while the last quorum acknowledgement is at most
-    /// `quorum_timeout` old.
     pub(super) fn new(raft: Raft, clock: Arc<dyn Clock>, quorum_timeout: Duration) -> (Self, ProposerHandle) {
-        let (writes, write_sender) = Queue::new(WRITES_MAX, WRITE_THRESHOLDS);
-        let (renewals, renewal_sender) = Queue::new(RENEWALS_MAX, RENEWAL_THRESHOLDS);
+        let (writes, write_sender) = Queue::new(WRITE_QUEUE_CAPACITY, WRITE_THRESHOLDS);
+        let (renewals, renewal_sender) = Queue::new(RENEWAL_QUEUE_CAPACITY, RENEWAL_THRESHOLDS);
         let handle = ProposerHandle {
             writes: write_sender,
             renewals: renewal_sender,
@@ -346,11 +341,10 @@ impl Proposer {
         Some(self.raft.next_deadline()?.since(self.lead.as_ref()?.clock.reading()))
     }
 
-    /// Batches queued calls into one entry with a lease timestamp, and proposes the entry.
+    /// Batches queued calls into one entry with a lease timestamp, and passes the entry to [`Raft::propose`].
     ///
-    /// openraft sends the entry through `raft/network.rs` to each follower's `raft/serve.rs`. Once the entry is
-    /// committed, `raft/state_machine.rs` calls [`Registry::apply`](crate::registry::Registry::apply) and
-    /// [`Hub::publish`](crate::watch::Hub::publish) on every node.
+    /// Once the entry is committed, every node calls [`Registry::apply`](crate::registry::Registry::apply) and
+    /// [`Hub::publish`](crate::watch::Hub::publish). [`FinishedEntry::respond`] then sends the replies.
     fn propose_entry(&mut self) -> BoxFuture<'static, FinishedEntry> {
         let renewals = self.renewals.take(ENTRY_MAX_RENEWALS, Call::size);
         let ids = merge_ids(renewals.iter().map(|(ids, _)| ids));

@@ -1,7 +1,7 @@
 //! Merges the renewals of many clients into a few messages for the leader.
 //!
 //! A failed message is retried, because duplicate renewals are harmless. If a renewal isn't confirmed in time, its
-//! client receives `Unconfirmed` and can retry on another node. This node keeps retrying too, and sends the renewal to
+//! client receives `UNCONFIRMED` and can retry on another node. This node keeps retrying too, and sends the renewal to
 //! the next leader.
 
 use std::time::Duration;
@@ -49,27 +49,20 @@ impl Call for ClientRenewals {
     }
 }
 
-/// The result of renewing one lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Renewed {
-    /// The state machine has processed the renewal, with this outcome.
-    Known(RenewalOutcome),
-    /// The renewal wasn't confirmed in time. It may still take effect.
-    Unconfirmed,
-}
-
 impl Node {
-    /// Renews leases. Returns the revision at which they were renewed, and the results in the order of `ids`. The
-    /// timeout is a quarter of the shortest TTL, at most 2 s. If it elapses, the results are `Unconfirmed`.
-    pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Vec<Renewed>), NodeError> {
+    /// Renews leases. Returns the revision at which they were renewed, and the outcomes in the order of `ids`. The
+    /// timeout is a quarter of the shortest TTL, at most 2 s. If it elapses, there are no outcomes, but the renewals
+    /// may still take effect.
+    ///
+    /// The [`RenewalMerger`] task passes the ids to [`Node::renew_on_leader`].
+    pub async fn renew(&self, ids: Vec<LeaseId>) -> Result<(Revision, Option<Vec<RenewalOutcome>>), NodeError> {
         let deadline = Instant::now() + self.renewal_timeout(&ids);
-        let count = ids.len();
         let (reply, response) = oneshot::channel();
         let sent = self.0.renewals.send(ClientRenewals { ids, reply });
         sent.map_err(|failure| failure.into_error("renewals", None))?;
         Ok(match tokio::time::timeout_at(deadline, response).await {
-            Ok(Ok((results, revision))) => (revision, results.into_iter().map(Renewed::Known).collect()),
-            Ok(Err(_)) | Err(_) => (self.revision(), vec![Renewed::Unconfirmed; count]),
+            Ok(Ok((outcomes, revision))) => (revision, Some(outcomes)),
+            Ok(Err(_)) | Err(_) => (self.revision(), None),
         })
     }
 

@@ -13,31 +13,24 @@ use crate::{
 };
 
 /// A node's status from its own point of view. It is available without a quorum.
-#[derive(Clone, Debug)]
-pub struct NodeStatus {
-    /// The node's role in the current term.
-    pub role: Role,
-    /// The current leader, if this node knows it.
-    pub leader: Option<Arc<Member>>,
+pub(crate) struct NodeStatus {
+    pub(crate) role: Role,
+    pub(crate) leader: Option<Arc<Member>>,
     /// The index of the last entry in the node's log.
-    pub log_index: LogIndex,
-    /// The index of the last entry that the state machine has applied.
-    pub applied_index: LogIndex,
+    pub(crate) log_index: LogIndex,
+    pub(crate) applied_index: LogIndex,
     /// The time since the node last heard from a quorum. `None` if it hasn't since it started.
-    pub since_quorum: Option<Duration>,
+    pub(crate) since_quorum: Option<Duration>,
     /// True if lease time is advancing, as far as the node can tell.
-    pub lease_clock_running: bool,
-    /// The time since the node started.
-    pub uptime: Duration,
+    pub(crate) lease_clock_running: bool,
+    pub(crate) uptime: Duration,
 }
 
 /// A follower reports the lease clock as running if its state is at most this old.
 const RUNNING_CLOCK_MAX_AGE: Duration = Duration::from_secs(2);
 
 impl Node {
-    /// Returns the node's status.
-    #[must_use]
-    pub fn status(&self) -> NodeStatus {
+    pub(crate) fn status(&self) -> NodeStatus {
         let raft = self.raft().status();
         let age = self.age();
         let (since_quorum, lease_clock_running) = if raft.role == Role::Leader {
@@ -60,10 +53,9 @@ impl Node {
     /// Waits until `index` is applied and hashes the state at exactly that index. Hashes the current state if `index`
     /// is `None`. Returns the log index and the hash.
     ///
-    /// # Errors
     /// If the node is already past `index`, the inner error holds its applied index. The outer error is `NoQuorum` if
     /// the node doesn't reach `index` before the deadline, or `ShuttingDown`.
-    pub async fn state_hash(
+    pub(crate) async fn state_hash(
         &self,
         index: Option<LogIndex>,
         deadline: Instant,

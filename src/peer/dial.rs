@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use roster_api::transport::Connector;
 use tokio::runtime::Handle;
 use tonic::{
-    Request, Response, Status,
+    Code, Request, Response, Status,
     transport::{Channel, Endpoint},
 };
 
-use super::{Forwarded, PEER_MESSAGE_MAX_BYTES, PeerError, forward::ForwardConnection, metadata};
+use super::{ForwardReply, PEER_MESSAGE_MAX_BYTES, forward::ForwardConnection, metadata};
 use crate::{
     model::{ClusterId, Member, NodeId, NodeName, Term},
     wire::internal::{
@@ -31,31 +31,36 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// The HTTP/2 flow-control window of a stream. It is enough for an append of maximum size.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// The HTTP/2 flow-control window of a connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// The purpose of a connection. Each class has its own connection, so that bulk data can't delay urgent messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ConnectionClass {
+pub(crate) enum ConnectionClass {
     /// Votes, heartbeats and leadership transfers. They are small and urgent.
     Control,
-    /// Log entries.
     Log,
-    /// Snapshots.
     Snapshot,
     /// Forwarded requests: writes, renewals, read index requests and list page requests.
     Forward,
 }
 
-/// The configuration for outbound peer connections.
-#[derive(Clone, Debug)]
-pub struct PeersConfig {
-    /// The name of this node.
-    pub name: NodeName,
-    /// The runtime that drives the connections.
-    pub runtime: Handle,
-    /// The connector that opens the connections.
-    pub connector: Connector,
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum PeerError {
+    /// The request was not sent, because the other node is unreachable or rejects calls from this one. It had no
+    /// effect.
+    #[error("not sent: {0}")]
+    NotSent(String),
+    /// The request was not sent, because too many others are waiting or in progress. It had no effect.
+    #[error("not sent: too many pending requests to the peer")]
+    Full,
+    /// The connection broke after the request was sent. Its outcome is unknown.
+    #[error("connection broke before the response arrived")]
+    Broken,
+    /// The request was sent, but the response didn't arrive in time. Its outcome is unknown.
+    #[error("timed out waiting for the response")]
+    TimedOut,
+    #[error("the other node returned an error: {0}")]
+    Remote(Status),
 }
 
 /// The address of another node, and the connections to that address.
@@ -69,17 +74,21 @@ struct Peer {
 /// The other nodes of the cluster, and this node's connections to them.
 #[derive(Debug)]
 pub struct Peers {
-    config: PeersConfig,
+    /// The name of this node.
+    name: NodeName,
+    /// The runtime that drives the connections.
+    runtime: Handle,
+    connector: Connector,
     identity: OnceLock<(ClusterId, NodeId)>,
     peers: Mutex<BTreeMap<NodeId, Peer>>,
 }
 
 impl Peers {
-    /// Creates an empty set of peers.
-    #[must_use]
-    pub fn new(config: PeersConfig) -> Arc<Self> {
+    pub fn new(name: NodeName, runtime: Handle, connector: Connector) -> Arc<Self> {
         Arc::new(Self {
-            config,
+            name,
+            runtime,
+            connector,
             identity: OnceLock::new(),
             peers: Mutex::default(),
         })
@@ -101,7 +110,7 @@ impl Peers {
     }
 
     /// Sets the address of one node, and closes the connections to its previous address.
-    pub fn set_address(&self, node_id: NodeId, address: &str) {
+    pub(crate) fn set_address(&self, node_id: NodeId, address: &str) {
         let mut peers = self.peers.lock();
         let peer = peers.entry(node_id).or_default();
         if peer.address != address {
@@ -112,20 +121,13 @@ impl Peers {
         }
     }
 
-    /// Returns a client for another node. It connects on first use, and all calls with the same `class` share a
-    /// connection.
-    ///
-    /// # Errors
-    /// [`PeerError::NotSent`] if the node isn't a known member, or its address is invalid.
-    pub fn client(&self, to: NodeId, class: ConnectionClass) -> Result<PeerClient<Channel>, PeerError> {
+    /// Returns a client for a member. All calls with the same `class` share a connection.
+    pub(crate) fn client(&self, to: NodeId, class: ConnectionClass) -> Result<PeerClient<Channel>, PeerError> {
         self.with_peer(to, |peer| self.cached_client(peer, class))
     }
 
     /// Creates a request with the metadata that every call needs.
-    ///
-    /// # Errors
-    /// [`PeerError::NotSent`] if this node hasn't joined a cluster.
-    pub fn request<T>(&self, to: NodeId, message: T) -> Result<Request<T>, PeerError> {
+    pub(crate) fn request<T>(&self, to: NodeId, message: T) -> Result<Request<T>, PeerError> {
         let Some(&(cluster_id, from)) = self.identity.get() else {
             return Err(PeerError::NotSent("this node hasn't joined a cluster".to_owned()));
         };
@@ -136,20 +138,22 @@ impl Peers {
 
     /// Forwards a request to the leader of `term`, over one long-lived stream. Requests to the same node are sent in
     /// the order of the calls. Dropping the future doesn't cancel the request.
+    ///
+    /// The other node passes it to [`ForwardHandler::forwarded`](super::ForwardHandler::forwarded).
     pub fn forward(
         &self,
         to: NodeId,
         term: Term,
         request: forward_request::Request,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Forwarded, PeerError>> + Send + use<> {
+    ) -> impl Future<Output = Result<ForwardReply, PeerError>> + Send + use<> {
         let connection = self.with_peer(to, |peer| {
             let connection = match &peer.forward_connection {
                 Some(connection) => connection,
                 None => {
                     let client = self.cached_client(peer, ConnectionClass::Forward)?;
                     let metadata = self.request(to, ())?.into_parts().0;
-                    let connection = ForwardConnection::new(client, metadata, &self.config.runtime);
+                    let connection = ForwardConnection::new(client, metadata, &self.runtime);
                     peer.forward_connection.insert(connection)
                 }
             };
@@ -172,14 +176,14 @@ impl Peers {
 
     /// Requests the identity of the node at an address. Idempotent.
     pub async fn hello(&self, address: &str) -> Result<HelloResponse, PeerError> {
-        let name = self.config.name.to_string();
+        let name = self.name.to_string();
         call(HELLO_TIMEOUT, self.dial(address)?.hello(HelloRequest { name })).await
     }
 
     /// Tells a member that this node is running. If that member is the leader, it immediately resumes replication
     /// to this node instead of waiting for the backoff. Idempotent.
     pub async fn greet(&self, to: NodeId) -> Result<(), PeerError> {
-        let name = self.config.name.to_string();
+        let name = self.name.to_string();
         let mut client = self.client(to, ConnectionClass::Control)?;
         call(HELLO_TIMEOUT, client.hello(self.request(to, HelloRequest { name })?)).await?;
         Ok(())
@@ -187,7 +191,7 @@ impl Peers {
 
     /// Calls [`Peers::greet`] for all other members concurrently. Ignores members that are unreachable.
     pub async fn greet_all(&self, members: &[Member]) {
-        let others = members.iter().filter(|member| member.name != self.config.name);
+        let others = members.iter().filter(|member| member.name != self.name);
         let calls = others.map(async |member| {
             self.set_address(member.node_id, &member.peer_address);
             if let Err(error) = self.greet(member.node_id).await {
@@ -227,18 +231,23 @@ impl Peers {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let _guard = self.config.runtime.enter();
-        let client = PeerClient::new(self.config.connector.channel(&endpoint));
+        let _guard = self.runtime.enter();
+        let client = PeerClient::new(self.connector.channel(&endpoint));
         Ok(client
             .max_decoding_message_size(PEER_MESSAGE_MAX_BYTES)
             .max_encoding_message_size(PEER_MESSAGE_MAX_BYTES))
     }
 }
 
-/// Runs a unary call with a timeout.
+/// Runs a unary call with a timeout. An error status may come from the transport or from the other node.
 async fn call<T>(timeout: Duration, rpc: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, PeerError> {
-    match tokio::time::timeout(timeout, rpc).await {
-        Ok(result) => result.map(Response::into_inner).map_err(PeerError::from_status),
-        Err(_) => Err(PeerError::TimedOut),
-    }
+    let result = tokio::time::timeout(timeout, rpc).await;
+    let result = result.map_err(|_elapsed| PeerError::TimedOut)?;
+    result.map(Response::into_inner).map_err(|status| match status.code() {
+        // tonic returns this code if it can't connect. Roster's nodes return it only if the request had no effect.
+        Code::Unavailable => PeerError::NotSent(status.message().to_owned()),
+        Code::DeadlineExceeded => PeerError::TimedOut,
+        Code::Unknown | Code::Cancelled | Code::Internal => PeerError::Broken,
+        _ => PeerError::Remote(status),
+    })
 }

@@ -48,20 +48,19 @@ const REOPEN_DELAY: Duration = Duration::from_millis(20);
 
 /// A node's response to a forwarded request.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Forwarded {
-    /// The response.
+pub struct ForwardReply {
     pub response: forward_response::Response,
     /// The node's monotonic clock when it responded.
     pub clock: Duration,
 }
 
-type ForwardResult = Result<Forwarded, PeerError>;
+type ForwardResult = Result<ForwardReply, PeerError>;
 
 #[derive(Debug)]
 struct Job {
     term: Term,
     request: forward_request::Request,
-    /// Settles the race between sending and timing out. The task sets this flag before sending, and the caller sets it
+    /// Resolves the race between sending and timing out. The task sets this flag before sending, and the caller sets it
     /// on timeout. The request is sent only if the task wins.
     is_claimed: Arc<AtomicBool>,
     response_tx: oneshot::Sender<ForwardResult>,
@@ -165,7 +164,7 @@ async fn serve(
                 let Ok(Some(ForwardResponse { seq, response, clock_ns })) = message else { return };
                 // If the response type is unrecognized, drop `response_tx`. The caller sees an unknown outcome.
                 if let (Some(response_tx), Some(response)) = (pending.remove(&seq), response) {
-                    let _ = response_tx.send(Ok(Forwarded { response, clock: Duration::from_nanos(clock_ns) }));
+                    let _ = response_tx.send(Ok(ForwardReply { response, clock: Duration::from_nanos(clock_ns) }));
                 }
             }
             next = next_job, if pending.len() < IN_FLIGHT_MAX => {

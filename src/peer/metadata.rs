@@ -18,7 +18,6 @@ const CLUSTER_ID: &str = "roster-cluster-id";
 const FROM: &str = "roster-from";
 const TO: &str = "roster-to";
 
-/// Adds the cluster, sender and receiver ids to a call's metadata.
 pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: NodeId, to: NodeId) {
     let cluster_id: MetadataValue<Ascii> = cluster_id.to_string().parse().expect("hex digits are ASCII");
     metadata.insert(CLUSTER_ID, cluster_id);
@@ -28,9 +27,6 @@ pub(super) fn insert(metadata: &mut MetadataMap, cluster_id: ClusterId, from: No
 
 /// Checks that a call is addressed to this cluster and node, and returns its sender. Must run before the message is
 /// read.
-///
-/// # Errors
-/// `FAILED_PRECONDITION` if the call is for another cluster or another node, or if metadata is missing.
 pub(super) fn check_metadata(metadata: &MetadataMap, cluster_id: ClusterId, node_id: NodeId) -> Result<NodeId, Status> {
     let text = |key: &'static str| {
         let value = metadata.get(key).and_then(|value| value.to_str().ok());

@@ -11,17 +11,17 @@
 
 mod accept;
 mod dial;
-mod error;
 mod forward;
 mod metadata;
 mod serve;
 
 pub(crate) use accept::{AcceptOptions, Acceptor, Connection};
-pub use dial::{ConnectionClass, Peers, PeersConfig};
-pub use error::PeerError;
-pub use forward::Forwarded;
+pub(crate) use dial::ConnectionClass;
+pub use dial::{PeerError, Peers};
+pub use forward::ForwardReply;
 pub use serve::{
-    BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, serve, serve_connections,
+    BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerHandlers, PeerService, ResponseFuture, serve,
+    serve_connections,
 };
 
 /// The maximum size of a message on the peer port, in bytes. An append contains about 2 MiB of log entries, or a single

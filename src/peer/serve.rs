@@ -43,8 +43,8 @@ const PENDING_RESETS_MAX: usize = 64;
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A stream of messages between two nodes.
 pub type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
+pub type ResponseFuture<T> = BoxFuture<'static, Result<T, Status>>;
 
 /// Handles the RPCs that are available even before the node has joined a cluster.
 pub trait BootstrapHandler: Send + Sync + 'static {
@@ -52,33 +52,24 @@ pub trait BootstrapHandler: Send + Sync + 'static {
     fn hello(&self, request: HelloRequest) -> HelloResponse;
 
     /// Joins the cluster that the bootstrapping node has created. The identity is durable when this completes.
-    fn bootstrap(&self, request: BootstrapRequest) -> BoxFuture<'static, Result<BootstrapResponse, Status>>;
+    fn bootstrap(&self, request: BootstrapRequest) -> ResponseFuture<BootstrapResponse>;
 }
 
 /// Handles the Raft RPCs. `from` is the calling node.
 pub trait Consensus: Send + Sync + 'static {
     /// Handles a vote request or a pre-vote.
-    fn vote(&self, from: NodeId, request: VoteRequest) -> BoxFuture<'static, Result<VoteResponse, Status>>;
+    fn vote(&self, from: NodeId, request: VoteRequest) -> ResponseFuture<VoteResponse>;
 
     /// Appends the leader's entries. Responds to each request in order, once its entries are durable.
     fn append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse>;
 
     /// Receives a snapshot and replaces the state with it.
-    fn install_snapshot(
-        &self,
-        from: NodeId,
-        chunks: MessageStream<SnapshotChunk>,
-    ) -> BoxFuture<'static, Result<SnapshotResponse, Status>>;
+    fn install_snapshot(&self, from: NodeId, chunks: MessageStream<SnapshotChunk>) -> ResponseFuture<SnapshotResponse>;
 
     /// Handles `Hello` from a member that has just started.
     fn peer_started(&self, from: NodeId) -> BoxFuture<'static, ()>;
 
-    /// Handles a leadership transfer request.
-    fn transfer_leader(
-        &self,
-        from: NodeId,
-        request: TransferLeaderRequest,
-    ) -> BoxFuture<'static, Result<TransferLeaderResponse, Status>>;
+    fn transfer_leader(&self, from: NodeId, request: TransferLeaderRequest) -> ResponseFuture<TransferLeaderResponse>;
 }
 
 /// Handles the requests that nodes send to each other on behalf of their clients.
@@ -88,19 +79,15 @@ pub trait ForwardHandler: Send + Sync + 'static {
     fn forwarded(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse>;
 
     /// Returns a page of a list from a state that this node has pinned.
-    fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>>;
+    fn forward_page(&self, request: ForwardPageRequest) -> ResponseFuture<ForwardPageResponse>;
 }
 
 /// The identity of this node in its cluster, and the handlers for calls from other members.
 #[derive(Clone)]
 pub struct PeerHandlers {
-    /// The cluster that this node belongs to.
     pub cluster_id: ClusterId,
-    /// The id of this node.
     pub node_id: NodeId,
-    /// Handles the Raft RPCs.
     pub consensus: Arc<dyn Consensus>,
-    /// Handles forwarded client requests.
     pub forwards: Arc<dyn ForwardHandler>,
 }
 
@@ -113,8 +100,6 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Creates a service that accepts only `Hello` and `Bootstrap`.
-    #[must_use]
     pub fn new(bootstrap: Arc<dyn BootstrapHandler>) -> Self {
         Self {
             bootstrap,
@@ -140,9 +125,6 @@ impl PeerService {
 
 /// Serves the peer port until `shutdown` completes, then stops accepting connections. Must run on Raft's runtime: open
 /// connections aren't drained, and close when that runtime shuts down.
-///
-/// # Errors
-/// The listener failed.
 pub async fn serve(
     listener: TcpListener,
     service: PeerService,
@@ -152,9 +134,6 @@ pub async fn serve(
 }
 
 /// Like [`serve`], for connections that don't come from a TCP listener.
-///
-/// # Errors
-/// The stream of connections failed.
 pub async fn serve_connections<S: ByteStream + Connected>(
     connections: impl Stream<Item = io::Result<S>> + Send,
     service: PeerService,
@@ -202,6 +181,7 @@ impl Peer for PeerService {
         Ok(Response::new(response))
     }
 
+    /// Passes the stream to [`Consensus::append`], which is implemented by [`Raft`](crate::raft::Raft#method.append).
     async fn append(&self, request: Request<Streaming<AppendRequest>>) -> Result<Response<Self::AppendStream>, Status> {
         let (handlers, from) = self.check_call(request.metadata())?;
         let requests = request.into_inner().boxed();

@@ -13,6 +13,7 @@ use tokio::{
     time::Instant,
 };
 
+use super::leadership::TermStart;
 use crate::{
     model::{LeaseTime, LogIndex, Term},
     registry::{Registry, State},
@@ -26,15 +27,14 @@ const RECLAIM_MIN_BYTES: u64 = 4 << 20;
 const RECLAIM_MIN_DIVISOR: u64 = 16;
 /// The delay before retrying a snapshot that didn't fit on the disk.
 pub(super) const SNAPSHOT_NO_SPACE_BACKOFF: Duration = Duration::from_secs(5);
-/// The maximum number of pending `state_at` calls.
 const STATE_WAITERS_MAX: usize = 64;
 const NO_DEADLINE: u64 = u64::MAX;
 
 /// The progress of the state machine, shared with the other Raft tasks.
 #[derive(Debug)]
 pub(super) struct ApplyProgress {
-    /// The latest term whose first entry has been applied, and the lease time at that entry.
-    pub(super) term_start: watch::Sender<Option<(Term, LeaseTime)>>,
+    /// The latest term whose first entry has been applied.
+    pub(super) term_start: watch::Sender<Option<TermStart>>,
     next_deadline: AtomicU64,
     growth: Mutex<LogGrowth>,
     snapshot_due: Notify,
@@ -110,6 +110,13 @@ impl ApplyProgress {
             snapshot_due: Notify::new(),
             applied_index: Mutex::default(),
         }
+    }
+
+    /// Waits until the first entry of `term`, or of a later term, has been applied.
+    pub(super) async fn wait_for_term(&self, term: Term) {
+        let has_started = |start: &Option<TermStart>| start.is_some_and(|start| start.term >= term);
+        // The channel can't close, because `self` owns the sender.
+        let _ = self.term_start.subscribe().wait_for(has_started).await;
     }
 
     /// Sets the applied index, and sends the state to the callers waiting for exactly this index.
@@ -198,7 +205,6 @@ impl ApplyProgress {
         (growth.current.log_bytes, growth.current.renewals) = (0, 0);
     }
 
-    /// Records that a snapshot of this size was completed.
     pub(super) fn snapshot_built(&self, bytes: u64) {
         let mut growth = self.growth.lock();
         growth.last_snapshot_bytes = bytes;

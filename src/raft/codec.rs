@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use openraft::{
-    EntryPayload,
+    EntryPayload, LogIdOptionExt as _,
     entry::RaftEntry as _,
     raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest},
 };
@@ -35,7 +35,6 @@ pub(super) type AppendResult = StreamAppendResult<TypeConfig>;
 /// An error in data from another node or from the disk.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CodecError {
-    /// The data can't be decoded.
     #[error(transparent)]
     Decode(DecodeError),
     /// A newer release wrote the data. Contains the data's format, if known.
@@ -259,7 +258,7 @@ pub(super) fn entries_from_bytes(entries: impl IntoIterator<Item = Bytes>) -> Re
     for bytes in entries {
         let entry = entry_from_bytes(bytes).map_err(|error| match (error, last_format(&decoded)) {
             (CodecError::NewerVersion(None), format) => CodecError::NewerVersion(format),
-            // A newer format may allow what this version takes for invalid, such as a new enum value.
+            // A newer format may allow data that this version rejects, such as a new enum value.
             (_, Some(format)) if format.number > FORMAT => CodecError::NewerVersion(Some(format)),
             (error, _) => error,
         })?;
@@ -316,7 +315,7 @@ pub(super) fn append_request_from_proto(
     let mut last = prev_log_id;
     for entry in &entries {
         let id = entry.log_id;
-        let is_consecutive = id.index() == last.map_or(0, |last| last.index() + 1) && Some(id) > last;
+        let is_consecutive = id.index() == last.next_index() && Some(id) > last;
         if !is_consecutive {
             return invalid(format!("invalid append: entry {id} is not contiguous with {last:?}"));
         }

@@ -31,7 +31,6 @@ struct NoticeMerger<S> {
     input: Fuse<S>,
     /// The time of the first commit notice since entries were last sent.
     first_notice_at: Option<Instant>,
-    /// The commit notice that is being delayed, if any.
     pending_notice: Option<Append>,
     /// The number of consecutive notices that were followed by entries within `NOTICE_DELAY_MAX`.
     streak: u32,

@@ -19,7 +19,6 @@ const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a leader with a full disk transfers leadership. Disks often fill up together, so this gives the
 /// followers time to report that theirs are full too.
 const TRANSFER_DELAY: Duration = Duration::from_secs(3);
-/// The delay before the leader retries a leadership transfer.
 const TRANSFER_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The transfer delay and retry interval if the leader can't write at all. It is short because all writes fail until
 /// another node takes over.
@@ -28,7 +27,6 @@ const EXHAUSTED_TRANSFER_DELAY: Duration = Duration::from_secs(1);
 /// The free space level of a node's data disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
-    /// The disk has enough free space.
     #[default]
     Enough,
     /// The node takes snapshots early and purges all log entries that they cover.
@@ -85,7 +83,6 @@ impl Disks {
             .send_if_modified(|current| std::mem::replace(current, space) != space);
     }
 
-    /// Waits until nothing can be written to this node's disk.
     pub(super) async fn wait_until_exhausted(&self) {
         let mut local = self.local.subscribe();
         let _ = local.wait_for(|space| *space == DiskSpace::Exhausted).await;

@@ -36,14 +36,12 @@ impl EntryCache {
         }
     }
 
-    /// Removes the entries from `index` on.
     pub(super) fn truncate_from(&mut self, index: u64) {
         while let Some((_, bytes)) = self.entries.pop_back_if(|(entry, _)| entry.log_id.index() >= index) {
             self.bytes -= bytes;
         }
     }
 
-    /// Removes the entries through `index`.
     pub(super) fn purge_through(&mut self, index: u64) {
         while let Some((_, bytes)) = self.entries.pop_front_if(|(entry, _)| entry.log_id.index() <= index) {
             self.bytes -= bytes;

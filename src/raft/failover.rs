@@ -31,7 +31,7 @@ const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 20..=35;
 const STARTUP_BACKOFF: Duration = Duration::from_millis(200);
 /// An append after a gap this long is treated as a new contact, because the leader may have been presumed dead.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The capacity of the queue of disconnect events. Further events are redundant and are dropped.
+/// The capacity of the queue of closed connections. Further ones are redundant and are dropped.
 const CLOSED_CONNECTIONS_MAX: usize = 16;
 
 /// The sender and term of an append.
@@ -45,23 +45,21 @@ pub(super) struct Leader {
 #[derive(Debug)]
 pub(super) struct LeaderContact {
     last: Mutex<Option<(Leader, Instant)>>,
-    /// Notified when an append arrives from a new leader, or from one that was silent.
     new_contact: Notify,
     closed_connections: mpsc::Sender<Leader>,
 }
 
 impl LeaderContact {
     pub(super) fn new() -> (Self, mpsc::Receiver<Leader>) {
-        let (sender, disconnects) = mpsc::channel(CLOSED_CONNECTIONS_MAX);
+        let (sender, receiver) = mpsc::channel(CLOSED_CONNECTIONS_MAX);
         let contact = Self {
             last: Mutex::default(),
             new_contact: Notify::new(),
             closed_connections: sender,
         };
-        (contact, disconnects)
+        (contact, receiver)
     }
 
-    /// Records that an append arrived from this leader.
     pub(super) fn record_append(&self, leader: Leader) {
         let mut last = self.last.lock();
         if last.is_none_or(|(last_leader, _)| last_leader.term <= leader.term) {
@@ -77,7 +75,6 @@ impl LeaderContact {
         self.new_contact.notified().await;
     }
 
-    /// Records that a connection from this leader closed.
     pub(super) fn connection_closed(&self, leader: Leader) {
         // If the queue is full, an election is already about to be requested.
         let _ = self.closed_connections.try_send(leader);
@@ -90,10 +87,10 @@ impl LeaderContact {
 }
 
 /// Requests elections whenever a connection from the leader closes. Runs until the node stops.
-pub(super) async fn handle_closed_connections(raft: Arc<Shared>, mut disconnects: mpsc::Receiver<Leader>) {
-    while let Some(leader) = disconnects.recv().await {
+pub(super) async fn handle_closed_connections(raft: Arc<Shared>, mut closed: mpsc::Receiver<Leader>) {
+    while let Some(leader) = closed.recv().await {
         request_elections(&raft, leader).await;
-        while disconnects.try_recv().is_ok_and(|other| other.term <= leader.term) {}
+        while closed.try_recv().is_ok_and(|other| other.term <= leader.term) {}
     }
 }
 

@@ -6,10 +6,10 @@ use super::codec::CodecError;
 
 /// A shared slot for the first fatal error. The process must exit once it is set.
 #[derive(Clone, Debug, Default)]
-pub struct Fatal(watch::Sender<Option<String>>);
+pub struct FatalErrorSlot(watch::Sender<Option<String>>);
 
-impl Fatal {
-    /// Reports a fatal error.
+impl FatalErrorSlot {
+    /// Stores `reason`, unless an error has already been reported.
     pub fn report(&self, reason: String) {
         self.0.send_if_modified(|first| {
             let is_first = first.is_none();
@@ -27,8 +27,6 @@ impl Fatal {
         error
     }
 
-    /// Returns the first fatal error, if there is one.
-    #[must_use]
     pub fn reason(&self) -> Option<String> {
         self.0.borrow().clone()
     }

@@ -27,7 +27,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     codec,
-    fatal::Fatal,
+    fatal::FatalErrorSlot,
     snapshot,
     types::{LogEntry, Membership, NodeAddress, SharedEntry, SnapshotMeta, StoredMembership, log_id},
 };
@@ -133,7 +133,7 @@ impl Recording {
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
         let mut file = store.receive(1, self.snapshot.len() as u64).unwrap();
         file.write_all(&self.snapshot).unwrap();
-        let (meta, state) = snapshot::read(&file.verify_and_sync().unwrap(), &Fatal::default()).unwrap();
+        let (meta, state) = snapshot::read(&file.verify_and_sync().unwrap(), &FatalErrorSlot::default()).unwrap();
         let rest: Vec<LogEntry> = entries
             .into_iter()
             .skip_while(|entry| Some(entry.log_id) <= meta.last_log_id)

@@ -20,7 +20,7 @@ use tokio_util::{
 };
 
 use super::{
-    Core, DiskSpace, Metrics, ProposeError, StartError,
+    Core, DiskSpace, Metrics,
     apply_progress::ApplyProgress,
     codec,
     disk_space::{self, Disks},
@@ -33,7 +33,6 @@ use super::{
     read_index::{self, is_quorum},
     snapshot,
     state_machine::StateMachine,
-    status::{RaftStatus, Role, status_of},
     types::{CommittedLeader, SharedEntry, TypeConfig},
 };
 use crate::{
@@ -45,9 +44,7 @@ use crate::{
     wire::log::Proposal,
 };
 
-/// The interval at which the peers' acknowledgements are stored.
 const ACK_STORE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval at which a leadership transfer checks whether it is complete.
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The shutdown timeout for draining tasks that call into openraft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -94,11 +91,44 @@ impl Shared {
 
 /// An entry that has been committed and applied.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Committed {
-    /// The entry's log index.
+pub struct CommittedEntry {
     pub index: LogIndex,
     /// The results of applying the entry. Its `changes` are empty, because they have been moved to the watch hub.
     pub applied: Applied,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("invalid Raft timings: {0}")]
+    Timings(String),
+    #[error("cannot restore the log and the latest snapshot: {0}")]
+    Restore(String),
+    /// The process must exit: the disk failed, or a newer version wrote the log or the latest snapshot.
+    #[error("{0}")]
+    Fatal(String),
+    /// The list of members is empty, or this node isn't in it.
+    #[error("invalid initial configuration: {0}")]
+    Members(String),
+    /// The node is shutting down, or has failed.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}
+
+/// The reason why a proposal failed, or why its outcome is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// Not appended: this node is not the leader for the proposal's term.
+    #[error("this node is not the leader for the proposal's term")]
+    NotLeader,
+    /// Not appended: the leader hasn't heard from a quorum within its lease, or openraft's core can't keep up.
+    #[error("no recent contact with a quorum")]
+    NoQuorum,
+    /// Possibly appended. The entry may have been applied, may be applied later, or may be lost.
+    #[error("the outcome is unknown")]
+    Unknown,
+    /// Not appended: the node is shutting down, or has failed.
+    #[error("the node is shutting down")]
+    ShuttingDown,
 }
 
 impl Raft {
@@ -146,7 +176,7 @@ impl Raft {
         wait_for_members(&core).await?;
 
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
-        let (leader_contact, disconnects) = LeaderContact::new();
+        let (leader_contact, closed_connections) = LeaderContact::new();
         let (read_sender, read_receiver) = mpsc::channel(read_index::QUEUE_CAPACITY);
         let shared = Arc::new(Shared {
             node_id,
@@ -169,7 +199,7 @@ impl Raft {
         });
         let tasks = [
             failover::handle_started_members(shared.clone()).boxed(),
-            failover::handle_closed_connections(shared.clone(), disconnects).boxed(),
+            failover::handle_closed_connections(shared.clone(), closed_connections).boxed(),
             snapshot::take_snapshots(shared.clone()).boxed(),
             disk_space::handle_low_space(shared.clone()).boxed(),
             shared.clone().serve_read_indexes(read_receiver).boxed(),
@@ -202,29 +232,26 @@ impl Raft {
         self.shared.member_started.notify_one();
     }
 
-    /// Returns a receiver for the current leadership.
-    #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.shared.leadership.clone()
     }
 
     /// Waits until this node has applied the first entry of a term after `term`.
     pub async fn wait_for_later_term(&self, term: Term) {
-        let mut term_start = self.shared.progress.term_start.subscribe();
-        let is_later = |start: &Option<(Term, LeaseTime)>| start.is_some_and(|(started, _)| started > term);
-        // The channel can't close, because `self` owns the sender.
-        let _ = term_start.wait_for(is_later).await;
+        self.shared.progress.wait_for_term(Term(term.0 + 1)).await;
     }
 
     /// Proposes an entry as the leader of `term`. The entry is enqueued before this method returns, so entries are
     /// appended in call order. Dropping the future doesn't cancel the proposal.
     ///
-    /// openraft then appends the entry to the [`Log`] and replicates it through the [`Network`], in parallel.
+    /// Next, openraft stores the entry with [`Log::append`](Log#method.append) and, in parallel, replicates it with
+    /// [`RaftConnection::stream_append`](super::network::RaftConnection#method.stream_append). The future completes
+    /// when [`StateMachine::publish`] sends the result.
     pub fn propose(
         &self,
         term: Term,
         proposal: Proposal,
-    ) -> impl Future<Output = Result<Committed, ProposeError>> + Send + use<> {
+    ) -> impl Future<Output = Result<CommittedEntry, ProposeError>> + Send + use<> {
         let (responder, receiver) = oneshot::channel();
         let write = self.shared.core.write(SharedEntry::new(proposal));
         let write = write.with_leader(CommittedLeader::new(term.0)).responder(responder);
@@ -245,7 +272,6 @@ impl Raft {
 
     /// Returns the time at which this leader *sent* the last message that a quorum has acknowledged. The result is a
     /// lower bound. Returns `None` if this node isn't the leader.
-    #[must_use]
     pub fn last_quorum_ack(&self) -> Option<Instant> {
         // A leader that can't store its own proposals must not act as if a quorum had acknowledged them.
         if self.shared.disks.local() == DiskSpace::Exhausted {
@@ -265,25 +291,21 @@ impl Raft {
         now.checked_sub(metrics.last_quorum_acked.as_ref()?.elapsed())
     }
 
-    /// Returns this node's disk space level.
-    #[must_use]
     pub fn disk_space(&self) -> DiskSpace {
         self.shared.disks.local()
     }
 
-    /// Updates this node's disk space level. Must be called on every change.
+    /// Must be called whenever this node's disk space level changes.
     pub fn set_disk_space(&self, space: DiskSpace) {
         self.shared.disks.set_local(space);
     }
 
     /// Returns an approximate upper bound on the size of the next snapshot.
-    #[must_use]
     pub fn next_snapshot_bytes(&self) -> u64 {
         self.shared.progress.next_snapshot_bytes()
     }
 
     /// Returns true if a quorum of the voters reports free disk space. Only meaningful on the leader.
-    #[must_use]
     pub fn quorum_has_space(&self) -> bool {
         let disks = &self.shared.disks;
         let metrics = self.shared.core.metrics();
@@ -295,28 +317,11 @@ impl Raft {
 
     /// Returns the earliest deadline of all leases, as of the last entry that this node has applied. If there are no
     /// leases but the deduplication table is large, returns its expiry time instead, so that its memory gets freed.
-    #[must_use]
     pub fn next_deadline(&self) -> Option<LeaseTime> {
         self.shared.progress.next_deadline()
     }
 
-    /// Returns this node's view of its Raft state, with or without a quorum.
-    #[must_use]
-    pub fn status(&self) -> RaftStatus {
-        let mut status = self.shared.metrics(status_of);
-        let leadership = self.shared.leadership.borrow();
-        // The metrics may still report the former leader: see `leadership::current_leadership`.
-        if leadership.term > status.term {
-            (status.term, status.leader) = (leadership.term, leadership.leader);
-            if status.role == Role::Leader {
-                status.role = Role::Follower;
-            }
-        }
-        status
-    }
-
     /// Returns the members according to the latest configuration in this node's log.
-    #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.shared
             .metrics(|metrics| codec::members_of(metrics.membership_config.membership()))
@@ -352,13 +357,11 @@ impl Raft {
     }
 
     /// Returns a receiver for the first fatal error. See [`RaftOptions::fatal`].
-    #[must_use]
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.shared.log.fatal.subscribe()
     }
 
     /// Returns the newest format that this node supports.
-    #[must_use]
     pub fn newest_format(&self) -> u32 {
         self.shared.options.format
     }
@@ -382,9 +385,9 @@ impl Raft {
     }
 }
 
-fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<Committed, ProposeError> {
+fn convert_write_result(result: ClientWriteResult<TypeConfig>) -> Result<CommittedEntry, ProposeError> {
     match result {
-        Ok(response) => Ok(Committed {
+        Ok(response) => Ok(CommittedEntry {
             index: LogIndex(response.log_id.index()),
             applied: response.data,
         }),

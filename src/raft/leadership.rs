@@ -11,10 +11,8 @@ use crate::model::{LeaseTime, Member, NodeId, Term};
 /// A voter that lags by at most this many entries is considered caught up for a leadership transfer.
 const SUCCESSOR_LAG_MAX: u64 = 1_000;
 
-/// A node's view of the leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The node's term.
     pub term: Term,
     /// The leader of `term`, if known.
     pub leader: Option<NodeId>,
@@ -22,13 +20,12 @@ pub struct Leadership {
     pub leader_member: Option<Arc<Member>>,
     /// Set while this node is the leader and has applied the first entry of its term. Until then, the node must not
     /// propose entries, because it doesn't know the current lease time.
-    pub lead: Option<Lead>,
+    pub lead: Option<TermStart>,
 }
 
-/// A term in which this node is the leader.
+/// The first entry of a term, once this node has applied it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Lead {
-    /// The term.
+pub struct TermStart {
     pub term: Term,
     /// The lease time at which the first entry of the term was applied.
     pub base: LeaseTime,
@@ -102,11 +99,7 @@ fn current_leadership(raft: &Shared, metrics: &Metrics) -> (Leadership, Vec<Memb
         sender.term == term && Some(sender.node_id) == leader && at.elapsed() <= raft.options.timings.liveness_timeout()
     });
     let leader = leader.filter(|_| is_leader || is_alive).map(NodeId);
-    let lead = raft
-        .progress
-        .term_start
-        .borrow()
-        .map(|(term, base)| Lead { term, base });
+    let lead = *raft.progress.term_start.borrow();
     let members = codec::members_of(metrics.membership_config.membership());
     let leader_member = members.iter().find(|member| Some(member.node_id) == leader);
     let leadership = Leadership {

@@ -1,7 +1,4 @@
 //! Implements openraft's log storage on top of [`LogStorage`], which stores log entries and the vote as bytes.
-//!
-//! An entry is committed once a majority has fsynced it. openraft then reads it back and passes it to the
-//! [`state_machine`](super::state_machine).
 
 use std::{
     fmt::Debug,
@@ -13,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use openraft::{
-    OptionalSend, RaftLogReader,
+    LogIdOptionExt as _, OptionalSend, RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
 use parking_lot::{Mutex, MutexGuard};
@@ -23,13 +20,13 @@ use tokio::sync::oneshot;
 use super::{
     codec::{self, CodecError},
     entry_cache::EntryCache,
-    fatal::Fatal,
+    fatal::FatalErrorSlot,
     types::{LogEntry, LogId, TypeConfig, Vote},
 };
 use crate::{
     blocking,
     model::LogIndex,
-    storage::{self, Done, LogStorage, Marker, StorageError},
+    storage::{self, LogStorage, Marker, StorageError, WriteCallback},
     wire::internal,
 };
 
@@ -46,11 +43,11 @@ pub(super) struct Log {
     entry_cache: Arc<Mutex<EntryCache>>,
     latest_vote: Arc<Mutex<Option<Vote>>>,
     /// Stops the node if a newer version wrote the log.
-    pub(super) fatal: Fatal,
+    pub(super) fatal: FatalErrorSlot,
 }
 
 impl Log {
-    pub(super) fn new(store: Arc<dyn LogStorage>, fatal: Fatal) -> Self {
+    pub(super) fn new(store: Arc<dyn LogStorage>, fatal: FatalErrorSlot) -> Self {
         Self {
             store,
             entry_cache: Arc::default(),
@@ -108,7 +105,7 @@ impl Log {
         max_bytes: usize,
     ) -> BoxFuture<'static, io::Result<Vec<LogEntry>>> {
         let log = self.clone();
-        let task = blocking::spawn(move || log.decode(start, log.store.read(start..end, max_bytes)?));
+        let task = blocking::run(move || log.decode(start, log.store.read(start..end, max_bytes)?));
         Box::pin(async move { task.await? })
     }
 
@@ -127,7 +124,7 @@ impl Log {
         Ok(entries)
     }
 
-    /// Returns the id of an entry, even if a newer version wrote the entry.
+    /// Decodes only the id of an entry, because a newer version may have written the entry.
     async fn id_at(&self, index: u64) -> io::Result<Option<LogId>> {
         let store = self.store.clone();
         let entries = blocking::run(move || store.read(index..index + 1, READ_MAX_BYTES)).await??;
@@ -233,7 +230,7 @@ impl RaftLogReader<TypeConfig> for Log {
 }
 
 /// Submits a write to the store and waits until it is durable.
-async fn write_durably(submit: impl FnOnce(Done)) -> io::Result<()> {
+async fn write_durably(submit: impl FnOnce(WriteCallback)) -> io::Result<()> {
     let (sender, receiver) = oneshot::channel();
     submit(Box::new(move |result| drop(sender.send(result))));
     match receiver.await {
@@ -248,7 +245,6 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let last_purged_log_id = self.marker_log_id(Marker::Purged)?;
         let last_log_id = match self.store.bounds().1 {
-            // A newer version may have written the last entry, so decode only its id.
             Some(last) => self.id_at(last).await?,
             None => None,
         };
@@ -280,6 +276,11 @@ impl RaftLogStorage<TypeConfig> for Log {
         self.marker_log_id(Marker::Committed)
     }
 
+    /// Queues entries for the log writer, which calls `callback` once they are durable.
+    ///
+    /// An entry is committed once it is durable on a majority, and followers learn that from the leader's next append.
+    /// openraft then reads the entry back with [`Log::entries_stream`](Log#method.entries_stream), and passes it to
+    /// [`StateMachine::apply`](super::state_machine::StateMachine#method.apply).
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = LogEntry> + OptionalSend,
@@ -302,7 +303,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        let from = last_log_id.map_or(0, |last| last.index() + 1);
+        let from = last_log_id.next_index();
         self.store.truncate_from(from)?;
         self.entry_cache().truncate_from(from);
         Ok(())

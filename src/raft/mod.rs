@@ -8,12 +8,13 @@
 //!                 (other nodes)                     snapshot ──► storage::SnapshotStore
 //! ```
 //!
-//! To follow a write, read these in order:
+//! A write passes through these functions. The documentation of each links to the next.
 //!
-//! 1. [`Raft::propose`] hands the entry to openraft.
-//! 2. [`network`] sends it to the followers, where [`serve`] receives it.
-//! 3. [`log`] appends it on every node.
-//! 4. [`state_machine`] applies it once it is committed, and responds to the proposer.
+//! 1. [`Raft::propose`] hands the entry to openraft on the leader.
+//! 2. [`RaftConnection::stream_append`](network::RaftConnection#method.stream_append) sends it to each follower.
+//! 3. [`Raft::append`](Raft#method.append), in [`serve`], hands it to openraft on the follower.
+//! 4. [`Log::append`](log::Log#method.append) stores it on every node.
+//! 5. [`StateMachine::apply`](state_machine::StateMachine#method.apply) applies it once it is committed.
 //!
 //! Callers can rely on the following:
 //!
@@ -33,7 +34,6 @@ mod codec;
 mod commit_notice;
 mod disk_space;
 mod entry_cache;
-mod error;
 mod failover;
 mod fatal;
 mod handle;
@@ -51,13 +51,13 @@ mod timings;
 mod types;
 
 pub use disk_space::DiskSpace;
-pub use error::{ProposeError, ReadIndexError, StartError};
-pub use fatal::Fatal;
-pub use handle::{Committed, Raft};
-pub use leadership::{Lead, Leadership};
+pub use fatal::FatalErrorSlot;
+pub use handle::{CommittedEntry, ProposeError, Raft, StartError};
+pub use leadership::{Leadership, TermStart};
 pub use options::RaftOptions;
+pub use read_index::ReadIndexError;
 pub use status::{RaftStatus, Role};
-pub use timings::{KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, Timings};
+pub use timings::{LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, Timings};
 
 type Core = openraft::Raft<types::TypeConfig, state_machine::StateMachine>;
 type Metrics = openraft::RaftMetrics<types::TypeConfig>;

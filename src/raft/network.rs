@@ -39,12 +39,10 @@ use crate::{
     wire::internal::{self, SnapshotChunk, SnapshotHead, peer_client::PeerClient, snapshot_chunk::Chunk},
 };
 
-/// The timeout for opening an append stream.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for sending and installing a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const CHUNK_BYTES: usize = 1 << 20;
-/// The maximum number of chunks queued for sending.
 const CHUNK_QUEUE_CAPACITY: usize = 2;
 /// The delay before resending a snapshot to a node without disk space.
 const SNAPSHOT_DISK_FULL_BACKOFF: Duration = Duration::from_secs(10);
@@ -150,7 +148,6 @@ impl RaftConnection {
         }
     }
 
-    /// Awaits an RPC with a timeout.
     async fn call<T, F>(&self, action: RPCTypes, timeout: Duration, rpc: F) -> RpcResult<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -188,6 +185,9 @@ impl RaftConnection {
 }
 
 impl NetStreamAppend<TypeConfig> for RaftConnection {
+    /// Streams the leader's entries to a follower, where the [peer port](crate::peer::PeerService#method.append) passes
+    /// them to [`Raft::append`](super::Raft#method.append).
+    ///
     /// Ignores openraft's timeout, which is derived from the heartbeat interval and too short for large appends.
     /// Keep-alive pings detect a broken connection instead.
     fn stream_append<'s, S>(&'s mut self, mut input: S, _: RPCOption) -> BoxFuture<'s, RpcResult<AppendResponses<'s>>>

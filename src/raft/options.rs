@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use openraft::{Config, SnapshotPolicy};
 use tokio::runtime::Handle;
 
-use super::{Fatal, KEPT_BEHIND_SNAPSHOT, SNAPSHOT_AFTER_BYTES, StartError, Timings};
+use super::{FatalErrorSlot, LOG_KEPT_ENTRIES, SNAPSHOT_AFTER_BYTES, StartError, Timings};
 use crate::{storage::Identity, wire::FORMAT};
 
 /// The minimum number of entries to purge together. Fewer aren't worth a range deletion.
@@ -24,16 +24,13 @@ const QUORUM_PROBE_ELECTION_TIMEOUTS: u32 = 4;
 /// The time allowed for an election once it has started.
 const ELECTION_DURATION: Duration = Duration::from_millis(200);
 
-/// The Raft options of a node.
 #[derive(Clone, Debug)]
 pub struct RaftOptions {
-    /// The identity of this node and its cluster.
     pub identity: Identity,
-    /// The heartbeat interval and the election timeouts.
     pub timings: Timings,
     /// The number of log entries to retain before the snapshot index. They let a follower catch up from a short outage
     /// without a snapshot.
-    pub kept_behind_snapshot: u64,
+    pub log_kept_entries: u64,
     /// The log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold instead.
     pub snapshot_after_bytes: u64,
     /// The newest format that this node supports.
@@ -41,26 +38,23 @@ pub struct RaftOptions {
     /// The runtime for all of Raft's tasks. It has its own threads, so that client load can't delay heartbeats.
     pub runtime: Handle,
     /// Receives the error if Raft fails, after which the process must exit.
-    pub fatal: Fatal,
+    pub fatal: FatalErrorSlot,
 }
 
 impl RaftOptions {
-    /// Returns the default options.
-    #[must_use]
     pub fn new(identity: Identity, runtime: Handle) -> Self {
         Self {
             identity,
             timings: Timings::default(),
-            kept_behind_snapshot: KEPT_BEHIND_SNAPSHOT,
+            log_kept_entries: LOG_KEPT_ENTRIES,
             snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
             format: FORMAT,
             runtime,
-            fatal: Fatal::default(),
+            fatal: FatalErrorSlot::default(),
         }
     }
 }
 
-/// Returns the configuration for openraft. Settings that aren't listed here keep openraft's defaults.
 pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let Timings {
@@ -85,8 +79,8 @@ pub(super) fn config(options: &RaftOptions) -> Result<Arc<Config>, StartError> {
         )),
         // `take_snapshots` triggers snapshots, because openraft's policies don't account for bytes or renewals.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: options.kept_behind_snapshot,
-        purge_batch_size: PURGE_BATCH.min(options.kept_behind_snapshot / 2 + 1),
+        max_in_snapshot_log_to_keep: options.log_kept_entries,
+        purge_batch_size: PURGE_BATCH.min(options.log_kept_entries / 2 + 1),
         max_payload_entries: APPEND_MAX_ENTRIES,
         api_channel_size: Some(CORE_QUEUE_MAX),
         // A node that lost part of its log must be quarantined (see `quarantine.rs`), not accepted silently.

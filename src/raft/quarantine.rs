@@ -26,7 +26,6 @@ use crate::{
     wire::internal,
 };
 
-/// Tracks the log entries that each peer has acknowledged, to detect peers that lost data.
 #[derive(Debug, Default)]
 pub(super) struct Acknowledgements(Mutex<Inner>);
 

@@ -19,12 +19,12 @@ use openraft::async_runtime::watch::WatchReceiver as _;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    Raft, ReadIndexError,
+    Raft,
     handle::Shared,
     types::{LogId, Membership, Vote},
 };
 use crate::{
-    model::{LeaseTime, LogIndex, NodeId, Term},
+    model::{LogIndex, NodeId, Term},
     wire::internal::{ConfirmLeaderRequest, forward_request::Request, forward_response::Response},
 };
 
@@ -36,7 +36,17 @@ const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 /// The delay before the leader hedges by asking the remaining voters to confirm its leadership.
 const HEDGE_DELAY: Duration = Duration::from_millis(20);
 
-/// Sends the read index to a waiting call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadIndexError {
+    #[error("this node isn't the leader")]
+    NotLeader,
+    #[error("leadership was not confirmed by a quorum")]
+    NoQuorum,
+    /// The node is shutting down, or has failed.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+}
+
 pub(super) type ReadIndexSender = oneshot::Sender<Result<LogIndex, ReadIndexError>>;
 
 impl Raft {
@@ -51,7 +61,6 @@ impl Raft {
     }
 
     /// Returns this node's last log index if its latest vote is for `leader` in `term`, which confirms that leadership.
-    #[must_use]
     pub fn confirm_leader(&self, term: Term, leader: NodeId) -> Option<LogIndex> {
         let is_follower = self.shared.log.latest_vote() == Some(Vote::new_committed(term.0, leader.0));
         (is_follower && !self.shared.stopping.is_cancelled()).then(|| self.shared.log.last_index())
@@ -104,12 +113,7 @@ impl Shared {
         let (term, membership, mut others) = self.voters()?;
         others.sort_by_key(|voter| !slow_voters.contains(voter));
         // The commit index of a new leader may be stale until the leader has committed an entry of its own term.
-        let mut term_start = self.progress.term_start.subscribe();
-        let has_committed =
-            |term_start: &Option<(Term, LeaseTime)>| term_start.is_some_and(|(applied_term, _)| applied_term >= term);
-        if term_start.wait_for(has_committed).await.is_err() {
-            return Err(ReadIndexError::ShuttingDown);
-        }
+        self.progress.wait_for_term(term).await;
 
         let mut confirmations = BTreeSet::from([self.node_id.0]);
         let mut contacted_voters = confirmations.clone();

@@ -1,4 +1,4 @@
-//! Handles Raft messages from other nodes. openraft passes the entries it accepts to the [`log`](super::log).
+//! Handles Raft messages from other nodes. The sending side is [`network`](super::network).
 
 use std::{io::Write as _, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use super::{
     DiskSpace, Raft,
     codec::{self, CodecError},
     failover::Leader,
-    fatal::Fatal,
+    fatal::FatalErrorSlot,
     handle::Shared,
     snapshot::{self, SNAPSHOT_HEADROOM_BYTES, SnapshotData},
     types::{Snapshot, SnapshotMeta, TypeConfig, Vote},
@@ -21,7 +21,7 @@ use super::{
 use crate::{
     blocking,
     model::NodeId,
-    peer::{Consensus, MessageStream},
+    peer::{Consensus, MessageStream, ResponseFuture},
     storage::{ReceivedSnapshot, SnapshotStore, is_disk_full},
     wire::internal::{
         self, AppendRequest, AppendResponse, SnapshotChunk, SnapshotHead, SnapshotResponse, TransferLeaderRequest,
@@ -35,8 +35,6 @@ const APPENDS_IN_FLIGHT_MAX: usize = 16;
 /// enough for a 1 MiB chunk even on a very slow connection.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 const SNAPSHOT_MAX_BYTES: u64 = 256 << 30;
-
-type ResponseFuture<T> = BoxFuture<'static, Result<T, Status>>;
 
 impl Consensus for Raft {
     fn vote(&self, from: NodeId, request: internal::VoteRequest) -> ResponseFuture<internal::VoteResponse> {
@@ -65,6 +63,9 @@ impl Consensus for Raft {
 
     /// Appends the leader's entries. Responds to each append once it is durable, in request order. The stream closes
     /// after the first rejected append.
+    ///
+    /// openraft reads each request with [`IncomingAppends::next`], and passes the entries that it accepts to
+    /// [`Log::append`](super::log::Log#method.append).
     fn append(&self, from: NodeId, requests: MessageStream<AppendRequest>) -> MessageStream<AppendResponse> {
         let window = Arc::new(Semaphore::new(APPENDS_IN_FLIGHT_MAX));
         let close_status = Arc::new(Mutex::new(None));
@@ -168,11 +169,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Receives a snapshot, verifies it and installs it.
-    ///
-    /// # Errors
-    /// The snapshot is damaged or doesn't fit on the disk, another one is being received, or the node is shutting down.
-    /// The node's state is unchanged in these cases.
+    /// Receives a snapshot, verifies it and installs it. A rejected snapshot leaves the node's state unchanged.
     async fn serve_snapshot(
         &self,
         from: NodeId,
@@ -260,7 +257,6 @@ async fn receive(
     Ok(file)
 }
 
-/// Returns the next chunk, or `None` after the last one.
 async fn next_chunk(chunks: &mut MessageStream<SnapshotChunk>) -> Result<Option<SnapshotChunk>, Status> {
     match tokio::time::timeout(CHUNK_TIMEOUT, chunks.next()).await {
         Ok(chunk) => chunk.transpose(),
@@ -269,7 +265,7 @@ async fn next_chunk(chunks: &mut MessageStream<SnapshotChunk>) -> Result<Option<
 }
 
 /// Validates a received snapshot before installation by loading it exactly as a restart would.
-fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &Fatal) -> Result<Snapshot, Status> {
+fn verify(mut file: ReceivedSnapshot, expected: &SnapshotMeta, fatal: &FatalErrorSlot) -> Result<Snapshot, Status> {
     let damaged = |reason: String| Status::data_loss(format!("damaged snapshot: {reason}"));
     let verified_file = file.verify_and_sync().map_err(|error| match error {
         error if error.is_disk_full() => disk_full(),

@@ -21,7 +21,7 @@ use prost::Message as _;
 use super::{
     apply_progress::{ApplyProgress, SNAPSHOT_NO_SPACE_BACKOFF},
     codec::{self, CodecError},
-    fatal::Fatal,
+    fatal::FatalErrorSlot,
     handle::Shared,
     log::Log,
     types::{Snapshot, SnapshotMeta, TypeConfig},
@@ -37,7 +37,6 @@ use crate::{
     },
 };
 
-/// The delay between attempts to trigger a snapshot.
 const TRIGGER_RETRY_DELAY: Duration = Duration::from_millis(100);
 const META_MAX_BYTES: usize = 1 << 20;
 /// The number of bytes that the snapshot writer writes and syncs before it pauses.
@@ -67,7 +66,7 @@ pub(crate) enum SnapshotData {
 
 impl SnapshotData {
     /// Returns the snapshot's file and state. Commits a received snapshot to the store first. Performs blocking I/O.
-    pub(super) fn install(self, fatal: &Fatal) -> io::Result<(SnapshotFile, State)> {
+    pub(super) fn install(self, fatal: &FatalErrorSlot) -> io::Result<(SnapshotFile, State)> {
         match self {
             Self::Stored(file) => {
                 let (_, state) = read(&file, fatal)?;
@@ -80,7 +79,7 @@ impl SnapshotData {
 }
 
 /// Reads a whole snapshot. Performs blocking I/O. Stops the node if a newer version wrote the snapshot.
-pub(super) fn read(file: &SnapshotFile, fatal: &Fatal) -> Result<(SnapshotMeta, State), CodecError> {
+pub(super) fn read(file: &SnapshotFile, fatal: &FatalErrorSlot) -> Result<(SnapshotMeta, State), CodecError> {
     read_body(file).map_err(|error| fatal.report_if_newer_version(error))
 }
 
@@ -328,7 +327,7 @@ mod tests {
         let store = SnapshotStore::open(&DataDir::open(directory.path()).unwrap()).unwrap();
         let file = write(&store, &SnapshotMeta::default(), registry.state()).unwrap();
         assert!(file.size_bytes > 3 * CHUNK_BYTES as u64);
-        let (_, state) = read(&file, &Fatal::default()).unwrap();
+        let (_, state) = read(&file, &FatalErrorSlot::default()).unwrap();
         assert_eq!(
             format!("{:?}", state.items().collect::<Vec<_>>()),
             format!("{:?}", registry.state().items().collect::<Vec<_>>())
@@ -361,7 +360,7 @@ mod tests {
         body.push(u8::try_from(newer.len()).unwrap());
         body.extend(newer);
         file.write_all(&body).unwrap();
-        let fatal = Fatal::default();
+        let fatal = FatalErrorSlot::default();
         let error = read(&file.commit().unwrap(), &fatal).unwrap_err().to_string();
         assert!(error.contains("introduced in 9.8.7"), "{error}");
         assert_eq!(fatal.reason(), Some(error));
@@ -389,7 +388,7 @@ mod tests {
             file.write_all(suffix).unwrap();
             let file = file.commit().unwrap();
             assert!(
-                read(&file, &Fatal::default()).is_err(),
+                read(&file, &FatalErrorSlot::default()).is_err(),
                 "trailing bytes {suffix:?} must be rejected"
             );
         }
@@ -402,7 +401,7 @@ mod tests {
             write_item(&mut bytes, &item);
             file.write_all(&bytes).unwrap();
         }
-        let error = read(&file.commit().unwrap(), &Fatal::default()).unwrap_err();
+        let error = read(&file.commit().unwrap(), &FatalErrorSlot::default()).unwrap_err();
         assert!(error.to_string().contains("duplicate state item"), "{error}");
     }
 }

@@ -15,6 +15,7 @@ use openraft::{
 use super::{
     apply_progress::ApplyProgress,
     codec::CodecError,
+    leadership::TermStart,
     log::Log,
     snapshot::{self, Builder, SnapshotData},
     types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
@@ -22,7 +23,7 @@ use super::{
 use crate::{
     blocking,
     model::{LogIndex, Term},
-    registry::{Applied, Registry, State},
+    registry::{Applied, Change, Registry, State},
     storage::SnapshotStore,
     watch::Hub,
 };
@@ -35,7 +36,6 @@ const BATCH_MAX_CHANGES: usize = 4_096;
 /// is cheaper, because the state is copy-on-write and each publish forces new copies.
 const CATCH_UP_MAX_CHANGES: usize = 32_768;
 
-/// The state machine of a node.
 pub(crate) struct StateMachine {
     registry: Registry,
     applied: Option<LogId>,
@@ -56,7 +56,7 @@ pub(crate) struct StateMachine {
 struct Batch {
     /// The last entry of the batch, or `None` if the batch is empty.
     last: Option<LogId>,
-    changes: Vec<crate::registry::Change>,
+    changes: Vec<Change>,
     responses: Vec<(ApplyResponder<TypeConfig>, Applied)>,
 }
 
@@ -173,12 +173,12 @@ impl StateMachine {
         Err(self.log.fatal.report_if_newer_version(error).into())
     }
 
-    /// Fails if the entry doesn't directly follow the last applied one. The node must then stop, because its state
-    /// would diverge.
+    /// Applies an entry with [`Registry::apply`], and adds its results to `batch`. Fails if the entry doesn't directly
+    /// follow the last applied one. The node must then stop, because its state would diverge.
     fn apply_one(&mut self, (entry, responder): EntryResponder<TypeConfig>, batch: &mut Batch) -> io::Result<()> {
         let id = entry.log_id;
         let _span = tracing::debug_span!("apply", index = id.index()).entered();
-        let next = self.applied.map_or(0, |applied| applied.index() + 1);
+        let next = self.applied.next_index();
         if id.index() != next {
             let message = format!("cannot apply log entry {id}: expected index {next}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
@@ -187,8 +187,8 @@ impl StateMachine {
         match entry.payload {
             EntryPayload::Blank => {
                 let term = Term(id.committed_leader_id().term);
-                let clock = self.registry.state().clock();
-                self.progress.term_start.send_replace(Some((term, clock)));
+                let base = self.registry.state().clock();
+                self.progress.term_start.send_replace(Some(TermStart { term, base }));
             }
             EntryPayload::Normal(entry) => {
                 applied = self.registry.apply(entry.entry());
@@ -209,7 +209,7 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Publishes a batch before sending its responses, so that callers can read their own writes.
+    /// Publishes a batch, then sends its responses to the callers of [`Raft::propose`](super::Raft::propose).
     fn publish(&mut self, batch: &mut Batch) {
         let batch = std::mem::take(batch);
         let Some(applied) = batch.last else { return };
@@ -231,6 +231,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.applied, self.membership.clone()))
     }
 
+    /// Passes each committed entry to [`StateMachine::apply_one`], on the leader and on the followers.
     async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,

@@ -4,27 +4,20 @@ use std::collections::BTreeMap;
 
 use openraft::ServerState;
 
-use super::{Metrics, types::LogId};
+use super::{Metrics, Raft, types::LogId};
 use crate::model::{LogIndex, NodeId, Term};
 
-/// The role of a node in its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The leader of the term.
     Leader,
-    /// A voter that follows a leader or waits for one.
     Follower,
-    /// A voter that requests votes.
     Candidate,
-    /// A node that receives the log but can't vote.
     Learner,
-    /// A node on which Raft has stopped.
     Stopped,
 }
 
 impl Role {
     /// Returns the role's name in the API and on the command line.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -36,40 +29,39 @@ impl Role {
     }
 }
 
-/// A node's view of its Raft state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftStatus {
-    /// The node's role.
     pub role: Role,
-    /// The node's term.
     pub term: Term,
-    /// The leader, if known.
     pub leader: Option<NodeId>,
     /// The last index of the log, or 0 if the log is empty.
     pub last_log_index: LogIndex,
     /// The last index that the node knows to be committed.
     pub committed_index: LogIndex,
-    /// The last index that the node has applied.
     pub applied_index: LogIndex,
-    /// The last index that the latest snapshot covers.
     pub snapshot_index: Option<LogIndex>,
-    /// The last index that was purged from the log.
     pub purged_index: Option<LogIndex>,
     /// The last index that each follower has acknowledged. Empty unless this node is the leader.
     pub matched_indexes: BTreeMap<NodeId, LogIndex>,
 }
 
-fn role_of(metrics: &Metrics) -> Role {
-    match metrics.state {
-        ServerState::Leader => Role::Leader,
-        ServerState::Follower => Role::Follower,
-        ServerState::Candidate => Role::Candidate,
-        ServerState::Learner => Role::Learner,
-        ServerState::Shutdown => Role::Stopped,
+impl Raft {
+    /// Returns this node's view of its Raft state, with or without a quorum.
+    pub fn status(&self) -> RaftStatus {
+        let mut status = self.shared.metrics(status_of);
+        let leadership = self.shared.leadership.borrow();
+        // The metrics may still report the former leader: see `leadership::current_leadership`.
+        if leadership.term > status.term {
+            (status.term, status.leader) = (leadership.term, leadership.leader);
+            if status.role == Role::Leader {
+                status.role = Role::Follower;
+            }
+        }
+        status
     }
 }
 
-pub(super) fn status_of(metrics: &Metrics) -> RaftStatus {
+fn status_of(metrics: &Metrics) -> RaftStatus {
     let index = |id: Option<LogId>| id.map(|id| LogIndex(id.index()));
     let followers = metrics
         .replication
@@ -77,7 +69,13 @@ pub(super) fn status_of(metrics: &Metrics) -> RaftStatus {
         .flatten()
         .filter(|(id, _)| **id != metrics.id);
     RaftStatus {
-        role: role_of(metrics),
+        role: match metrics.state {
+            ServerState::Leader => Role::Leader,
+            ServerState::Follower => Role::Follower,
+            ServerState::Candidate => Role::Candidate,
+            ServerState::Learner => Role::Learner,
+            ServerState::Shutdown => Role::Stopped,
+        },
         term: Term(metrics.current_term),
         leader: metrics.current_leader.map(NodeId),
         last_log_index: LogIndex(metrics.last_log_index.unwrap_or(0)),

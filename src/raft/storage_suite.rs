@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::{
     apply_progress::ApplyProgress,
-    fatal::Fatal,
+    fatal::FatalErrorSlot,
     log::Log,
     snapshot::{self, Builder, SnapshotData},
     state_machine::StateMachine,
@@ -71,7 +71,7 @@ impl RaftStateMachine<TypeConfig> for GapFiller {
         };
         let mut file = Box::new(self.1.receive(source.index, source.size_bytes)?);
         io::copy(&mut source.bytes(), &mut file)?;
-        let (_, state) = snapshot::read(&file.verify_and_sync()?, &Fatal::default())?;
+        let (_, state) = snapshot::read(&file.verify_and_sync()?, &FatalErrorSlot::default())?;
         self.0
             .install_snapshot(meta, SnapshotData::Received(file, Box::new(state)))
             .await
@@ -90,7 +90,7 @@ impl StoreBuilder<TypeConfig, Log, GapFiller, TempDir> for DiskStoreBuilder {
         let data_dir = DataDir::open(dir.path()).unwrap();
         let log = LogStore::open(&data_dir, |error| panic!("the log failed: {error}")).unwrap();
         let snapshots = SnapshotStore::open(&data_dir).unwrap();
-        let log = Log::new(Arc::new(log), Fatal::default());
+        let log = Log::new(Arc::new(log), FatalErrorSlot::default());
         let hub = Hub::new(HubLimits::default());
         let machine = StateMachine::new(
             hub,

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 /// The default number of log entries to retain before the snapshot index.
-pub const KEPT_BEHIND_SNAPSHOT: u64 = 100_000;
+pub const LOG_KEPT_ENTRIES: u64 = 100_000;
 /// The default log growth, in bytes, that triggers a snapshot.
 pub const SNAPSHOT_AFTER_BYTES: u64 = 8 << 20;
 
-/// The heartbeat interval and the election timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
-    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// The minimum election timeout. The timeout starts when the leader's lease expires.
     pub election_min: Duration,

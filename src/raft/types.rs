@@ -21,7 +21,6 @@ use crate::{
 };
 
 /// The type configuration for openraft. A term has at most one leader, so the term alone identifies the leader.
-/// Applying an entry returns [`Applied`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TypeConfig;
 
@@ -53,16 +52,15 @@ pub(super) type Snapshot = SnapshotOf<TypeConfig, SnapshotData>;
 /// A member's name and addresses. openraft keeps the member's id as the map key, so `node_id` is always 0 here.
 pub(super) type NodeAddress = internal::NodeInfo;
 
-/// Returns the id of the entry that the leader of `term` appended at `index`.
 pub(super) fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeader::new(term), index)
 }
 
 /// The payload of a normal [`LogEntry`]. The log, the replication streams and the state machine share one copy.
 #[derive(Clone)]
-pub(crate) struct SharedEntry(Arc<Shared>);
+pub(crate) struct SharedEntry(Arc<EntryData>);
 
-struct Shared {
+struct EntryData {
     entry: Entry,
     /// The protobuf form of a proposal, until it is consumed to produce `encoded`.
     message: Mutex<internal::Entry>,
@@ -72,7 +70,7 @@ struct Shared {
 
 impl SharedEntry {
     pub(super) fn new(Proposal { entry, message }: Proposal) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(EntryData {
             entry,
             message: Mutex::new(message),
             encoded: OnceLock::new(),
@@ -81,7 +79,7 @@ impl SharedEntry {
 
     /// Wraps an entry together with the bytes it was decoded from.
     pub(super) fn decoded(entry: Entry, encoded: Bytes) -> Self {
-        Self(Arc::new(Shared {
+        Self(Arc::new(EntryData {
             entry,
             message: Mutex::default(),
             encoded: OnceLock::from(encoded),

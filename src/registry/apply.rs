@@ -1,12 +1,19 @@
 //! Applies log entries: first lease time and renewals, then lease expiry, then the commands.
+//!
+//! This file has the rules of all commands that change instances and leases. The commands that change the settings and
+//! the format are in `settings.rs`.
 
 use std::sync::{Arc, OnceLock};
 
 use super::{
-    Applied, Change, Command, CommandReply, Entry, Outcome, Rejection, RemoveReason, Request, State,
-    expiry_heap::ExpiryHeap, requests::RequestIndex,
+    Applied, BatchRegister, Change, Command, CommandReply, Deregister, Entry, FieldProblem, Outcome, Register,
+    RegisterEffect, Rejection, RemoveReason, Request, State, Update, expiry_heap::ExpiryHeap, leases::LeaseKeys,
+    requests::RequestIndex,
 };
-use crate::model::{Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseTime, Revision, Ttl};
+use crate::model::{
+    Hold, Incarnation, Instance, InstanceKey, InstanceSpec, LeaseId, LeaseInfo, LeaseTime, Revision, Text, Ttl,
+    limits::{METADATA_MAX, RECORD_MAX_BYTES, TAGS_MAX},
+};
 
 /// The maximum number of instances that lease expiry removes per log entry. An empty lease counts as one removal.
 /// The first overdue lease always expires, even if it exceeds the limit on its own.
@@ -24,14 +31,10 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Creates an empty registry.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Creates a registry that continues from a restored state.
-    #[must_use]
     pub fn from_state(state: State) -> Self {
         Self {
             expiry_heap: ExpiryHeap::from_leases(&state.leases),
@@ -73,8 +76,6 @@ impl Registry {
         }
     }
 
-    /// Returns the current state, which is cheap to clone.
-    #[must_use]
     pub fn state(&self) -> &State {
         &self.state
     }
@@ -92,11 +93,24 @@ impl Registry {
 #[derive(Debug)]
 pub(super) struct Applier<'a> {
     pub(super) state: &'a mut State,
-    pub(super) expiry_heap: &'a mut ExpiryHeap,
+    expiry_heap: &'a mut ExpiryHeap,
     pub(super) request_index: &'a mut RequestIndex,
     /// The leader's wall clock, in Unix milliseconds. For information only.
     wall_ms: u64,
     changes: Vec<Change>,
+}
+
+/// The validated form of a [`Hold`]: the lease to attach an instance to, if any.
+#[derive(Clone, Copy, Debug)]
+enum TargetLease {
+    /// The instance's existing dedicated lease (`own_lease`), whose TTL may change.
+    ExistingOwn { lease_id: LeaseId, ttl: Ttl },
+    /// A new dedicated lease (`own_lease`).
+    NewOwn { ttl: Ttl },
+    /// An existing shared lease.
+    Shared { lease_id: LeaseId, ttl: Ttl },
+    /// No lease.
+    Permanent,
 }
 
 impl Applier<'_> {
@@ -134,6 +148,228 @@ impl Applier<'_> {
         reply
     }
 
+    /// Creates or replaces a record.
+    ///
+    /// Takes over an instance that is attached to another lease, without waiting for that lease to expire. The old
+    /// lease is removed in the same revision, unless it is shared.
+    fn register(&mut self, command: &Register) -> Result<Outcome, Rejection> {
+        let spec = &command.instance;
+        let key = self.state.summaries.intern(&spec.key);
+        let before = self.state.instance(&key).cloned();
+        self.state.check_fence(before.as_deref(), &key, spec.incarnation)?;
+        check_revision(before.as_deref(), &key, command.expected_mod_revision)?;
+        let target = match command.hold {
+            Hold::Own { ttl } => self.state.resolve_own_lease(before.as_deref(), spec, ttl),
+            Hold::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
+            Hold::Permanent => TargetLease::Permanent,
+        };
+        self.state.check_capacity(&[before.as_deref()], target)?;
+        let revision = self.next_revision();
+        let (instance, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
+        if effect != RegisterEffect::Unchanged {
+            self.state.revision = revision;
+        }
+        Ok(Outcome::Registered { instance, effect })
+    }
+
+    fn batch_register(&mut self, command: &BatchRegister) -> Result<Outcome, Rejection> {
+        let target = match command.hold {
+            Hold::Own { .. } => return Err(Rejection::invalid("hold", FieldProblem::BatchWithOwnLease)),
+            Hold::Shared { lease_id } => self.state.resolve_shared_lease(lease_id)?,
+            Hold::Permanent => TargetLease::Permanent,
+        };
+        let sorted = sort_by_key(&command.instances)?;
+        let mut keys = Vec::with_capacity(sorted.len());
+        for (spec, _) in &sorted {
+            keys.push(self.state.summaries.intern_after(&spec.key, keys.last()));
+        }
+        let before: Vec<_> = keys.iter().map(|key| self.state.instance(key).cloned()).collect();
+        // Report the first fenced instance in request order.
+        let rejections = sorted.iter().zip(&before).filter_map(|((spec, index), record)| {
+            let result = self.state.check_fence(record.as_deref(), &spec.key, spec.incarnation);
+            Some((index, result.err()?))
+        });
+        if let Some((_, rejection)) = rejections.min_by_key(|(index, _)| *index) {
+            return Err(rejection);
+        }
+        let records: Vec<_> = before.iter().map(Option::as_deref).collect();
+        self.state.check_capacity(&records, target)?;
+        if let TargetLease::Shared { lease_id, ttl } = target {
+            // Renew explicitly, so that even an empty batch renews the lease.
+            self.renew_with_ttl(lease_id, ttl);
+        }
+        let revision = self.next_revision();
+        let mut changed = false;
+        for (((spec, _), key), before) in sorted.into_iter().zip(keys).zip(&before) {
+            let (_, effect) = self.upsert(revision, spec, key, before.as_ref(), target);
+            changed |= effect != RegisterEffect::Unchanged;
+        }
+        if changed {
+            self.state.revision = revision;
+        }
+        Ok(Outcome::BatchRegistered { changed })
+    }
+
+    /// Inserts or replaces a record, and renews its lease. The caller must have validated the command. The interned
+    /// `key` is used only if the record is new.
+    fn upsert(
+        &mut self,
+        revision: Revision,
+        spec: &InstanceSpec,
+        key: InstanceKey,
+        before: Option<&Arc<Instance>>,
+        target: TargetLease,
+    ) -> (Arc<Instance>, RegisterEffect) {
+        let key = before.map_or(key, |before| before.key().clone());
+        let lease = self.move_to_lease(&key, before.and_then(|before| before.lease_id()), target);
+        let effect = match before {
+            None => RegisterEffect::Created,
+            Some(before) if before.lease_id() != lease.map(|(id, _)| id) => RegisterEffect::TookOver,
+            Some(before) if before.spec == *spec && before.lease == lease => {
+                return (Arc::clone(before), RegisterEffect::Unchanged);
+            }
+            Some(_) => RegisterEffect::Changed,
+        };
+        let spec = InstanceSpec { key, ..spec.clone() };
+        (self.put(revision, spec, lease, before), effect)
+    }
+
+    /// Moves an instance from lease `old` to lease `to`, and renews `to`.
+    fn move_to_lease(&mut self, key: &InstanceKey, old: Option<LeaseId>, to: TargetLease) -> Option<(LeaseId, Ttl)> {
+        let new = match to {
+            TargetLease::ExistingOwn { lease_id, .. } | TargetLease::Shared { lease_id, .. } => Some(lease_id),
+            TargetLease::NewOwn { .. } | TargetLease::Permanent => None,
+        };
+        if let Some(lease_id) = old.filter(|_| old != new) {
+            self.state.leases.detach(lease_id, key);
+        }
+        match to {
+            TargetLease::ExistingOwn { lease_id, ttl } => {
+                self.renew_with_ttl(lease_id, ttl);
+                Some((lease_id, ttl))
+            }
+            TargetLease::NewOwn { ttl } => {
+                let lease_id = self.state.leases.allocate_id();
+                self.insert_lease(lease_id, LeaseKeys::Own(key.clone()), ttl);
+                Some((lease_id, ttl))
+            }
+            TargetLease::Shared { lease_id, ttl } => {
+                if old != new {
+                    self.state.leases.attach(lease_id, key.clone());
+                }
+                self.renew_with_ttl(lease_id, ttl);
+                Some((lease_id, ttl))
+            }
+            TargetLease::Permanent => None,
+        }
+    }
+
+    /// Changes some fields of a record. Doesn't renew the lease.
+    fn update(&mut self, command: &Update) -> Result<Outcome, Rejection> {
+        let key = &command.key;
+        let before = self.state.instance(key).cloned();
+        let before = before.ok_or_else(|| Rejection::InstanceNotFound(key.clone()))?;
+        if command.incarnation.0 > 0 {
+            self.state.check_fence(Some(&before), key, command.incarnation)?;
+        }
+        check_revision(Some(&before), key, command.expected_mod_revision)?;
+        let spec = command.applied_to(&before.spec);
+        let changed = spec != before.spec;
+        let instance = if changed {
+            check_record_limits(&spec, command)?;
+            self.state.revision = self.next_revision();
+            Some(self.put(self.state.revision, spec, before.lease, Some(&before)))
+        } else {
+            Some(before)
+        };
+        Ok(Outcome::Updated { instance, changed })
+    }
+
+    /// Removes an instance, and its lease unless the lease is shared. It isn't an error if the instance doesn't exist
+    /// or isn't attached to `command.lease_id`.
+    fn deregister(&mut self, command: &Deregister) -> Result<Outcome, Rejection> {
+        let key = &command.key;
+        let Some(record) = self.state.instance(key).cloned() else {
+            self.fence_expired_instance(command);
+            return Ok(Outcome::Deregistered { existed: false });
+        };
+        if command.incarnation.0 > 0 {
+            self.state.check_fence(Some(&record), key, command.incarnation)?;
+        }
+        if command.lease_id.is_some() && command.lease_id != record.lease_id() {
+            return Ok(Outcome::Deregistered { existed: false });
+        }
+        check_revision(Some(&record), key, command.expected_mod_revision)?;
+        self.state.revision = self.next_revision();
+        if let Some(lease_id) = record.lease_id() {
+            self.state.leases.detach(lease_id, key);
+        }
+        self.remove(key, RemoveReason::Deregistered, Some(command.incarnation));
+        Ok(Outcome::Deregistered { existed: true })
+    }
+
+    /// Fences the incarnation of an instance whose record is already gone, because its lease expired or was revoked.
+    /// Otherwise, a Register that was sent before this command and arrives after it could bring the record back.
+    ///
+    /// Only raises an existing fence, so that deregistering an instance that never existed leaves nothing behind.
+    fn fence_expired_instance(&mut self, command: &Deregister) {
+        let clock = self.state.clock;
+        let existing = self.state.fences.get(&command.key, clock);
+        if existing.is_some_and(|fence| fence < command.incarnation) && command.lease_id.is_none() {
+            let limit = self.state.settings.max_fences;
+            self.state.fences.raise(&command.key, command.incarnation, clock, limit);
+        }
+    }
+
+    fn grant_lease(&mut self, lease_id: Option<LeaseId>, ttl: Ttl) -> Result<LeaseInfo, Rejection> {
+        if lease_id.is_some_and(|id| !id.is_caller_chosen()) {
+            return Err(Rejection::invalid("lease_id", FieldProblem::LeaseIdReserved));
+        }
+        let lease_id = match lease_id.and_then(|id| self.state.lease(id)) {
+            Some(lease) if lease.ttl == ttl => {
+                self.renew_with_ttl(lease.lease_id, ttl);
+                lease.lease_id
+            }
+            Some(LeaseInfo { lease_id, ttl, .. }) => return Err(Rejection::LeaseExists { lease_id, ttl }),
+            None => {
+                self.state.check_lease_limit()?;
+                self.state.revision = self.next_revision();
+                let lease_id = lease_id.unwrap_or_else(|| self.state.leases.allocate_id());
+                self.insert_lease(lease_id, LeaseKeys::Shared(Arc::default()), ttl);
+                lease_id
+            }
+        };
+        Ok(LeaseInfo {
+            lease_id,
+            ttl,
+            remaining: ttl.as_duration(),
+            instances: self.state.leases.get(lease_id).map_or(0, |lease| lease.instances),
+            own: false,
+        })
+    }
+
+    fn revoke_lease(&mut self, lease_id: LeaseId) -> Outcome {
+        let removed = self.remove_lease(lease_id, RemoveReason::Revoked);
+        Outcome::Revoked {
+            existed: removed.is_some(),
+            removed: removed.unwrap_or(0),
+        }
+    }
+
+    /// Adds a new lease, which expires one TTL from now unless it is renewed.
+    fn insert_lease(&mut self, id: LeaseId, keys: LeaseKeys, ttl: Ttl) {
+        let deadline = self.state.clock.after(ttl.as_duration());
+        self.state.leases.insert(id, keys, ttl, deadline);
+        self.expiry_heap.push(deadline, id);
+    }
+
+    /// Renews a lease, and changes its TTL if it differs.
+    fn renew_with_ttl(&mut self, id: LeaseId, ttl: Ttl) {
+        if let Some(earlier_deadline) = self.state.leases.renew_with_ttl(id, ttl, self.state.clock) {
+            self.expiry_heap.push(earlier_deadline, id);
+        }
+    }
+
     /// Returns the revision that the current command will create if it changes the state.
     pub(super) fn next_revision(&self) -> Revision {
         self.state.revision.next()
@@ -141,7 +377,7 @@ impl Applier<'_> {
 
     /// Writes a record at `revision`, replacing `before`. Drops the key's fence, because the record's own incarnation
     /// now rejects older ones.
-    pub(super) fn put(
+    fn put(
         &mut self,
         revision: Revision,
         spec: InstanceSpec,
@@ -173,7 +409,7 @@ impl Applier<'_> {
     /// to and including the greater of `deregistered` and the record's incarnation. After a lease expires or is
     /// revoked, the fence rejects only incarnations below the record's, because the owner may still be running and
     /// register again.
-    pub(super) fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
+    fn remove(&mut self, key: &InstanceKey, reason: RemoveReason, deregistered: Option<Incarnation>) {
         let Some(before) = self.state.remove(key) else {
             return;
         };
@@ -195,7 +431,7 @@ impl Applier<'_> {
 
     /// Removes a lease and its instances, in key order and in one revision. Returns the number of instances, or `None`
     /// if the lease doesn't exist.
-    pub(super) fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
+    fn remove_lease(&mut self, id: LeaseId, reason: RemoveReason) -> Option<u32> {
         let keys = self.state.leases.remove(id)?;
         self.state.revision = self.next_revision();
         for key in keys.to_vec() {
@@ -208,7 +444,7 @@ impl Applier<'_> {
 impl State {
     /// Rejects a stale incarnation. `record` is the key's current record. Update and Deregister must skip this check if
     /// their incarnation is 0 (unset).
-    pub(super) fn check_fence(
+    fn check_fence(
         &self,
         record: Option<&Instance>,
         key: &InstanceKey,
@@ -222,14 +458,73 @@ impl State {
         let key = key.clone();
         Err(Rejection::Fenced { key, current })
     }
+
+    /// Reuses the record's dedicated lease if the incarnation is unchanged. A newer incarnation never inherits the
+    /// lease, because the previous process may still renew it.
+    fn resolve_own_lease(&self, before: Option<&Instance>, spec: &InstanceSpec, ttl: Ttl) -> TargetLease {
+        let same_incarnation = before.filter(|before| before.spec.incarnation == spec.incarnation);
+        match same_incarnation.and_then(Instance::lease_id) {
+            Some(lease_id) if self.is_own_lease(lease_id) => TargetLease::ExistingOwn { lease_id, ttl },
+            _ => TargetLease::NewOwn { ttl },
+        }
+    }
+
+    fn resolve_shared_lease(&self, lease_id: LeaseId) -> Result<TargetLease, Rejection> {
+        let ttl = self.leases.get(lease_id).ok_or(Rejection::LeaseNotFound(lease_id))?.ttl;
+        if self.is_own_lease(lease_id) {
+            return Err(Rejection::invalid("lease_id", FieldProblem::LeaseNotShared(lease_id)));
+        }
+        Ok(TargetLease::Shared { lease_id, ttl })
+    }
+
+    fn is_own_lease(&self, lease_id: LeaseId) -> bool {
+        self.leases.keys(lease_id).is_some_and(LeaseKeys::is_own)
+    }
+
+    /// Checks that one more lease can be created.
+    fn check_lease_limit(&self) -> Result<(), Rejection> {
+        let limit = self.settings.max_leases;
+        if self.lease_count() as u64 >= limit {
+            return Err(Rejection::TooManyLeases { limit });
+        }
+        Ok(())
+    }
+
+    /// Checks the limits for registering instances under `target`. `records` holds the existing record for each key, or
+    /// `None` if the instance is new.
+    fn check_capacity(&self, records: &[Option<&Instance>], target: TargetLease) -> Result<(), Rejection> {
+        let records = || records.iter().copied();
+        let new_count = records().filter(Option::is_none).count();
+        let limit = self.settings.max_instances;
+        if new_count > 0 && (self.instance_count() + new_count) as u64 > limit {
+            return Err(Rejection::TooManyInstances { lease_id: None, limit });
+        }
+        match target {
+            TargetLease::ExistingOwn { .. } | TargetLease::Permanent => Ok(()),
+            TargetLease::NewOwn { .. } => {
+                // A takeover removes the instance's previous lease unless it is shared, which frees capacity for the
+                // new one.
+                let mut old_lease = records().flatten().filter_map(Instance::lease_id);
+                let frees_lease = old_lease.any(|id| self.is_own_lease(id));
+                if frees_lease { Ok(()) } else { self.check_lease_limit() }
+            }
+            TargetLease::Shared { lease_id, .. } => {
+                let attached_count = self.leases.keys(lease_id).map_or(0, LeaseKeys::len) as usize;
+                let unattached = records().filter(|record| record.and_then(Instance::lease_id) != Some(lease_id));
+                let added_count = unattached.count();
+                let limit = self.settings.max_instances_per_lease;
+                if added_count > 0 && (attached_count + added_count) as u64 > limit {
+                    let lease_id = Some(lease_id);
+                    return Err(Rejection::TooManyInstances { lease_id, limit });
+                }
+                Ok(())
+            }
+        }
+    }
 }
 
 /// Rejects a command if the record's `mod_revision` differs from `expected`. A missing record has revision 0.
-pub(super) fn check_revision(
-    record: Option<&Instance>,
-    key: &InstanceKey,
-    expected: Option<Revision>,
-) -> Result<(), Rejection> {
+fn check_revision(record: Option<&Instance>, key: &InstanceKey, expected: Option<Revision>) -> Result<(), Rejection> {
     let current = record.map_or(Revision(0), |record| record.mod_revision);
     match expected {
         Some(expected) if expected != current => Err(Rejection::RevisionMismatch {
@@ -240,175 +535,75 @@ pub(super) fn check_revision(
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{
-        model::{Hold, LeaseId, Revision},
-        registry::{
-            Command, Register, RenewalOutcome,
-            fixture::{RegistryHarness, key, own_lease, shared_lease, spec, ttl},
-        },
-    };
-
-    #[test]
-    fn lease_expires_after_its_deadline() {
-        let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
-        assert_eq!(harness.registry.next_deadline(), Some(LeaseTime(5_000_000_000)));
-        assert!(harness.advance_to(5_000).is_empty());
-        assert_eq!(harness.advance_to(5_001), [key("api/a")]);
-        assert_eq!(harness.registry.next_deadline(), None);
+/// Returns the instances with their indexes, sorted by key. Rejects duplicate keys.
+fn sort_by_key(instances: &[InstanceSpec]) -> Result<Vec<(&InstanceSpec, usize)>, Rejection> {
+    let mut sorted: Vec<(&InstanceSpec, usize)> = instances.iter().zip(0..).collect();
+    sorted.sort_by(|(a, m), (b, n)| (&a.key, m).cmp(&(&b.key, n)));
+    let duplicates = sorted.windows(2).filter(|pair| pair[0].0.key == pair[1].0.key);
+    if let Some(index) = duplicates.map(|pair| pair[1].1).min() {
+        let path = format!("instances[{index}].key");
+        return Err(Rejection::invalid(path, FieldProblem::DuplicateKey));
     }
+    Ok(sorted)
+}
 
-    #[test]
-    fn renewals_apply_before_expiry_within_an_entry() {
-        let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
-        harness.now_ms = 7_000;
-        let renewed = RenewalOutcome::Renewed {
-            ttl: ttl(5),
-            instances: 1,
-        };
-        assert_eq!(harness.renew(LeaseId(1)), renewed);
-        assert_eq!(
-            harness.advance_to(12_001),
-            [key("api/a")],
-            "the TTL counts from the entry with the renewal"
-        );
-        assert_eq!(harness.renew(LeaseId(1)), RenewalOutcome::NotFound);
-    }
-
-    #[test]
-    fn older_timestamp_never_moves_lease_time_back() {
-        let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
-        harness.advance_to(4_000);
-        harness.now_ms = 1_000;
-        harness.renew(LeaseId(1));
-        assert_eq!(harness.registry.state().clock(), LeaseTime(4_000_000_000));
-        assert!(harness.advance_to(9_000).is_empty());
-        assert_eq!(harness.advance_to(9_001), [key("api/a")]);
-    }
-
-    #[test]
-    fn leases_expire_by_deadline_then_id() {
-        let mut harness = RegistryHarness::default();
-        harness.register(spec("api/c"), own_lease(3)).unwrap();
-        harness.register(spec("api/b"), own_lease(2)).unwrap();
-        harness.register(spec("api/a"), own_lease(3)).unwrap();
-        assert_eq!(harness.advance_to(9_000), [key("api/b"), key("api/c"), key("api/a")]);
-        let revisions: Vec<u64> = harness.changes.iter().map(|change| change.revision.0).collect();
-        assert_eq!(revisions, [4, 5, 6]);
-    }
-
-    #[test]
-    fn expiry_beyond_the_limit_is_deferred() {
-        let mut harness = RegistryHarness::default();
-        let count = u64::from(REMOVALS_PER_ENTRY) + 1;
-        let register = |n: u64| {
-            Command::Register(Register {
-                instance: spec(&format!("api/i{n:05}")),
-                hold: own_lease(2),
-                expected_mod_revision: None,
-            })
-        };
-        harness.apply(&[], (0..count).map(register).collect());
-        assert_eq!(harness.advance_to(3_000).len(), REMOVALS_PER_ENTRY as usize);
-        let last = LeaseId(count);
-        assert!(
-            harness
-                .registry
-                .next_deadline()
-                .is_some_and(|next| next < LeaseTime(3_000_000_000))
-        );
-        assert!(
-            matches!(harness.renew(last), RenewalOutcome::Renewed { .. }),
-            "an overdue lease can be renewed until it is removed"
-        );
-        assert!(harness.advance_to(5_000).is_empty());
-        assert_eq!(harness.advance_to(5_001).len(), 1);
-    }
-
-    #[test]
-    fn large_lease_expires_in_one_revision() {
-        let mut harness = RegistryHarness::default();
-        let lease = harness.grant(2);
-        let count = REMOVALS_PER_ENTRY as usize + 500;
-        let register = |n: usize| {
-            Command::Register(Register {
-                instance: spec(&format!("api/i{n:05}")),
-                hold: shared_lease(lease),
-                expected_mod_revision: None,
-            })
-        };
-        harness.apply(&[], (0..count).map(register).collect());
-        harness.register(spec("web/a"), own_lease(2)).unwrap();
-        assert_eq!(harness.advance_to(3_000).len(), count);
-        assert!(
-            harness
-                .changes
-                .iter()
-                .all(|change| change.revision == harness.changes[0].revision)
-        );
-        assert_eq!(harness.advance_to(3_000), [key("web/a")]);
-    }
-
-    #[test]
-    fn leases_without_instances_count_towards_the_limit() {
-        let mut harness = RegistryHarness::default();
-        let grant = Command::GrantLease {
-            lease_id: None,
-            ttl: ttl(2),
-        };
-        let (limit, excess) = (REMOVALS_PER_ENTRY as usize, 100);
-        harness.apply(&[], vec![grant; limit + excess]);
-        assert!(harness.advance_to(3_000).is_empty());
-        assert_eq!(harness.registry.state().lease_count(), excess);
-        // Each grant and each expiry creates a revision.
-        let changes = 2 * limit + excess;
-        assert_eq!(harness.revision(), Revision(changes as u64));
-    }
-
-    #[test]
-    fn commands_see_the_effects_of_earlier_ones() {
-        let mut harness = RegistryHarness::default();
-        let register = |hold| {
-            Command::Register(Register {
-                instance: spec("api/a"),
-                hold,
-                expected_mod_revision: None,
-            })
-        };
-        let applied = harness.apply(
-            &[LeaseId(1)],
-            vec![
-                register(own_lease(5)),
-                Command::RevokeLease { lease_id: LeaseId(1) },
-                register(Hold::Permanent),
-            ],
-        );
-        assert_eq!(
-            applied.renewals,
-            [RenewalOutcome::NotFound],
-            "renewals come before commands"
-        );
-        let revisions: Vec<u64> = applied.replies.iter().map(|reply| reply.revision.0).collect();
-        assert_eq!(revisions, [1, 2, 3]);
-        assert_eq!(applied.changes.len(), 3);
-    }
-
-    #[test]
-    fn restored_registry_continues_with_the_same_deadlines() {
-        let mut harness = RegistryHarness::default();
-        harness.register(spec("api/a"), own_lease(5)).unwrap();
-        harness.now_ms = 3_000;
-        harness.renew(LeaseId(1));
-        let mut restored = RegistryHarness {
-            registry: Registry::from_state(harness.registry.state().clone()),
-            ..RegistryHarness::default()
-        };
-        assert!(restored.advance_to(8_000).is_empty());
-        assert_eq!(restored.advance_to(8_001), [key("api/a")]);
+impl Update {
+    /// Returns the updated spec. Removals apply first, so a tag that is both removed and added is kept.
+    fn applied_to(&self, before: &InstanceSpec) -> InstanceSpec {
+        let Self {
+            key: _,
+            status,
+            weight,
+            version,
+            add_tags,
+            remove_tags,
+            set_metadata,
+            remove_metadata,
+            expected_mod_revision: _,
+            incarnation: _,
+        } = self;
+        let mut spec = before.clone();
+        spec.status = status.unwrap_or(spec.status);
+        spec.weight = weight.unwrap_or(spec.weight);
+        if let Some(version) = version {
+            spec.version = version.as_str().into();
+        }
+        let tags = before.tags.iter().filter(|tag| !remove_tags.contains(tag.as_str()));
+        spec.tags = tags.cloned().chain(add_tags.iter().map(Text::from)).collect();
+        let old_entries = before
+            .metadata
+            .iter()
+            .filter(|(key, _)| !remove_metadata.contains(key.as_str()));
+        let new_entries = set_metadata.iter().map(|(key, value)| (key.into(), value.into()));
+        spec.metadata = old_entries.cloned().chain(new_entries).collect();
+        spec
     }
 }
+
+/// Checks the limits that depend on the existing record, which request validation can't see.
+fn check_record_limits(spec: &InstanceSpec, command: &Update) -> Result<(), Rejection> {
+    let invalid = |path: &str, problem| Err(Rejection::invalid(path, problem));
+    let tags = spec.tags.len();
+    if tags > TAGS_MAX {
+        return invalid("add_tags", FieldProblem::TooManyTags(tags as u64));
+    }
+    let entries = spec.metadata.len();
+    if entries > METADATA_MAX {
+        return invalid("set_metadata", FieldProblem::TooManyMetadataEntries(entries as u64));
+    }
+    let bytes = spec.encoded_bytes();
+    if bytes > RECORD_MAX_BYTES {
+        let field = if !command.set_metadata.is_empty() {
+            "set_metadata"
+        } else if !command.add_tags.is_empty() {
+            "add_tags"
+        } else {
+            "version"
+        };
+        return invalid(field, FieldProblem::RecordTooLarge(bytes as u64));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

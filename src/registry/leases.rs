@@ -16,8 +16,17 @@ pub(super) struct Lease {
     /// The lease time after which the lease may expire.
     pub(super) deadline: LeaseTime,
     pub(super) ttl: Ttl,
-    /// The number of instances that are attached to the lease.
     pub(super) instances: u32,
+}
+
+impl Lease {
+    fn new(keys: &LeaseKeys, ttl: Ttl, deadline: LeaseTime) -> Self {
+        Self {
+            deadline,
+            ttl,
+            instances: keys.len(),
+        }
+    }
 }
 
 /// The keys of the instances that are attached to a lease.
@@ -28,6 +37,10 @@ pub(super) enum LeaseKeys {
 }
 
 impl LeaseKeys {
+    pub(super) fn is_own(&self) -> bool {
+        matches!(self, Self::Own(_))
+    }
+
     pub(super) fn len(&self) -> u32 {
         match self {
             Self::Own(_) => 1,
@@ -72,17 +85,9 @@ impl Leases {
 
     /// Builds a table from each lease's id, keys, TTL and deadline. The ids must be strictly ascending.
     pub(super) fn from_ascending(next_id: LeaseId, leases: Vec<(LeaseId, LeaseKeys, Ttl, LeaseTime)>) -> Self {
-        let deadlines = leases.iter().map(|&(id, ref keys, ttl, deadline)| {
-            let instances = keys.len();
-            (
-                id,
-                Lease {
-                    deadline,
-                    ttl,
-                    instances,
-                },
-            )
-        });
+        let deadlines = leases
+            .iter()
+            .map(|(id, keys, ttl, deadline)| (*id, Lease::new(keys, *ttl, *deadline)));
         Self {
             next_id,
             deadlines: LeaseMap::from_ascending(deadlines),
@@ -125,11 +130,7 @@ impl Leases {
 
     /// Adds a new lease, whose id must be unused.
     pub(super) fn insert(&mut self, id: LeaseId, keys: LeaseKeys, ttl: Ttl, deadline: LeaseTime) {
-        let lease = Lease {
-            deadline,
-            ttl,
-            instances: keys.len(),
-        };
+        let lease = Lease::new(&keys, ttl, deadline);
         self.keys.insert(id, keys);
         self.deadlines.insert(id, lease);
     }

@@ -19,7 +19,6 @@
 
 mod apply;
 mod command;
-mod deregister;
 mod expiry_heap;
 mod fences;
 #[cfg(test)]
@@ -27,11 +26,9 @@ pub(crate) mod fixture;
 #[cfg(test)]
 #[path = "../../tests/registry/support/invariants.rs"]
 pub(crate) mod invariants;
-mod lease_commands;
 mod lease_map;
 mod leases;
 mod query;
-mod register;
 mod rejection;
 mod requests;
 mod settings;
@@ -39,7 +36,6 @@ mod snapshot;
 mod sort_key;
 mod state;
 mod summary;
-mod update;
 
 pub use apply::{REMOVALS_PER_ENTRY, Registry};
 pub use command::*;

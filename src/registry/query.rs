@@ -24,7 +24,6 @@ type Instances<'a> = Iter<'a, &'a Arc<Instance>>;
 
 impl State {
     /// Returns the selected records following `after`, in key order.
-    #[must_use]
     pub fn select<'a>(&'a self, selector: &'a Selector, after: Option<&InstanceKey>) -> Instances<'a> {
         let after = after.cloned();
         let in_scope = if let Some(namespace) = &selector.namespace {
@@ -69,7 +68,6 @@ impl State {
     }
 
     /// Returns the services following `after`, ordered by (namespace, service). `only` limits them to one namespace.
-    #[must_use]
     pub fn services<'a>(&'a self, only: Option<&'a Namespace>, after: Option<&ServiceKey>) -> Iter<'a, ServiceSummary> {
         let from = (only.map_or("", Namespace::as_str), "", "");
         let range = (lower_bound(&from, after), Unbounded);
@@ -90,7 +88,6 @@ impl State {
     }
 
     /// Returns the namespaces following `after`, in order.
-    #[must_use]
     pub fn namespaces(&self, after: Option<&Namespace>) -> Iter<'_, NamespaceSummary> {
         let lower = after.map_or(Unbounded, Excluded);
         let namespaces = self.summaries.namespaces.range::<_, Namespace>((lower, Unbounded));
@@ -101,15 +98,12 @@ impl State {
         }))
     }
 
-    /// Returns a lease, if it exists.
-    #[must_use]
     pub fn lease(&self, id: LeaseId) -> Option<LeaseInfo> {
         let keys = self.leases.keys(id)?;
         Some(self.lease_info(id, keys, self.leases.get(id)?))
     }
 
     /// Returns the leases following `after`, ordered by id.
-    #[must_use]
     pub fn leases(&self, after: Option<LeaseId>) -> Iter<'_, LeaseInfo> {
         let leases = self.leases.after(after);
         Box::new(leases.map(|(id, keys, lease)| self.lease_info(id, keys, lease)))
@@ -121,12 +115,11 @@ impl State {
             ttl: lease.ttl,
             remaining: lease.deadline.since(self.clock),
             instances: lease.instances,
-            own: matches!(keys, LeaseKeys::Own(_)),
+            own: keys.is_own(),
         }
     }
 
     /// Returns the keys of a lease's instances in order, starting after the key `after`.
-    #[must_use]
     pub fn lease_instances(&self, id: LeaseId, after: Option<&InstanceKey>) -> Iter<'_, &InstanceKey> {
         match self.leases.keys(id) {
             Some(LeaseKeys::Own(key)) if Some(key) > after => Box::new(iter::once(key)),
@@ -142,7 +135,6 @@ impl State {
     /// removal reason.
     ///
     /// Shared subtrees are skipped, so if this state derives from `older`, the cost is proportional to the difference.
-    #[must_use]
     pub fn changes_since(&self, older: &State) -> Vec<Change> {
         let change = |before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>| Change {
             revision: self.revision,

@@ -13,24 +13,14 @@ use crate::model::{
 /// effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// The instance doesn't exist.
     #[error("instance {0} not found")]
     InstanceNotFound(InstanceKey),
-    /// The lease doesn't exist; it may have expired or been revoked.
     #[error("lease {0} not found: it never existed, was revoked, or has expired")]
     LeaseNotFound(LeaseId),
-    /// The lease exists with a different TTL.
     #[error("lease {lease_id} already exists with a TTL of {} ms", ttl.as_ms())]
-    LeaseExists {
-        /// The lease's id.
-        lease_id: LeaseId,
-        /// The lease's TTL.
-        ttl: Ttl,
-    },
-    /// The record's `mod_revision` isn't the expected one.
+    LeaseExists { lease_id: LeaseId, ttl: Ttl },
     #[error("revision mismatch: {key} has mod_revision {current}")]
     RevisionMismatch {
-        /// The record's key.
         key: InstanceKey,
         /// The record's `mod_revision`, or 0 if there is no record.
         current: Revision,
@@ -38,33 +28,21 @@ pub enum Rejection {
     /// A later incarnation has registered the instance, or the caller's incarnation has been deregistered.
     #[error("stale incarnation: {key} was already registered or deregistered by incarnation {current} or later")]
     Fenced {
-        /// The record's key.
         key: InstanceKey,
         /// The record's incarnation or, if the record was removed, the highest incarnation that its fence rejects.
         current: Incarnation,
     },
-    /// The cluster or the lease already has the maximum number of instances.
     #[error("too many instances: {} may have at most {limit}", limit_scope(*lease_id))]
     TooManyInstances {
         /// The lease that is at its limit, or `None` for the cluster-wide limit.
         lease_id: Option<LeaseId>,
-        /// The maximum number of instances.
         limit: u64,
     },
-    /// The cluster already has the maximum number of leases.
     #[error("too many leases: the cluster may have at most {limit}")]
-    TooManyLeases {
-        /// The maximum number of leases.
-        limit: u64,
-    },
+    TooManyLeases { limit: u64 },
     /// A field has a value that is invalid in the current state.
     #[error("{path}: {problem}")]
-    InvalidField {
-        /// The path of the field in the request.
-        path: String,
-        /// The reason why the value is invalid.
-        problem: FieldProblem,
-    },
+    InvalidField { path: String, problem: FieldProblem },
 }
 
 impl Rejection {
@@ -77,44 +55,33 @@ impl Rejection {
 /// The reason why a field has an invalid value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FieldProblem {
-    /// Another call has used the request id.
     #[error(
         "was used for another call less than {} s ago; use a new request id for each call",
         REQUEST_RETENTION.as_secs()
     )]
     RequestIdReused,
-    /// Callers can't choose this lease id.
     #[error(
         "must be between {} and {}, or 0 to use the next free id",
         LeaseId::FIRST_CALLER_CHOSEN,
         i64::MAX
     )]
     LeaseIdReserved,
-    /// The lease belongs to a single instance.
     #[error("must be a shared lease, but lease {0} belongs to a single instance")]
     LeaseNotShared(LeaseId),
-    /// A BatchRegister requested a dedicated lease (`own_lease`).
     #[error("must be lease_id or permanent; batches do not support own_lease")]
     BatchWithOwnLease,
-    /// The batch contains the key twice.
     #[error("must be unique, but an earlier instance of the batch has the same key")]
     DuplicateKey,
-    /// The record would have this many tags.
     #[error("would result in {0} tags; at most {TAGS_MAX} are allowed")]
     TooManyTags(u64),
-    /// The record would have this many metadata entries.
     #[error("would result in {0} metadata entries; at most {METADATA_MAX} are allowed")]
     TooManyMetadataEntries(u64),
-    /// The record would be this many bytes long.
     #[error("would result in a record of {0} bytes; at most {RECORD_MAX_BYTES} are allowed")]
     RecordTooLarge(u64),
-    /// The limit is below the current usage.
     #[error("must be at least {0} (the current usage)")]
     BelowCurrentUsage(u64),
-    /// The format is greater than the setting `format_max`.
     #[error("must be at most {0} (the format_max setting)")]
     AboveFormatMax(u64),
-    /// The setting `format_max` is lower than the format in use.
     #[error("must be 0 or at least {0} (the active format); formats cannot be downgraded")]
     BelowFormatInUse(u64),
 }

@@ -23,34 +23,26 @@ const REQUEST_BYTES: u64 = 64;
 /// An entry in the deduplication table: an applied request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DedupEntry {
-    /// The id that all attempts share.
     pub id: RequestId,
-    /// See [`Request::checksum`].
     pub checksum: u32,
     /// The lease time at which the first attempt was applied.
     pub applied_at: LeaseTime,
     /// The registry's revision after the first attempt.
     pub revision: Revision,
-    /// The outcome of the first attempt.
     pub outcome: FirstOutcome,
 }
 
 /// The outcome of a first attempt, omitting the data that can be rebuilt from a retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirstOutcome {
-    /// A Register that took effect. The record's spec is rebuilt from the retry.
+    /// A Register that took effect. It holds all fields of the [`Instance`] except for the spec, which the retry
+    /// contains.
     Registered {
-        /// The effect on the registry.
         effect: RegisterEffect,
-        /// See [`Instance::lease`].
         lease: Option<(LeaseId, Ttl)>,
-        /// See [`Instance::create_revision`].
         create_revision: Revision,
-        /// See [`Instance::mod_revision`].
         mod_revision: Revision,
-        /// See [`Instance::registered_at_ms`].
         registered_at_ms: u64,
-        /// See [`Instance::updated_at_ms`].
         updated_at_ms: u64,
     },
     /// An Update that took effect.
@@ -58,10 +50,8 @@ pub enum FirstOutcome {
         /// The record after the Update, or `None` if it was dropped to save memory. A retry then receives the current
         /// record, if the instance still exists.
         instance: Option<Arc<Instance>>,
-        /// See [`Outcome::Updated`].
         changed: bool,
     },
-    /// Any other outcome.
     Other(Result<Outcome, Rejection>),
 }
 
@@ -135,13 +125,11 @@ impl Requests {
 
 impl State {
     /// Estimates the size of the deduplication table in a snapshot.
-    #[must_use]
     pub fn dedup_bytes(&self) -> u64 {
         self.requests.record_bytes + self.requests.len() as u64 * REQUEST_BYTES
     }
 
     /// Returns the lease time at which the last deduplication entry expires, or `None` if the table is empty.
-    #[must_use]
     pub fn dedup_expires_at(&self) -> Option<LeaseTime> {
         Some(self.requests.newest()?.applied_at.after(REQUEST_RETENTION))
     }
@@ -153,7 +141,7 @@ impl RequestIndex {
         Self(entries.map(|(request, seq)| (request.id, seq)).collect())
     }
 
-    pub(super) fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a DedupEntry> {
+    fn find<'a>(&self, requests: &'a Requests, id: RequestId) -> Option<&'a DedupEntry> {
         let offset = self.0.get(&id)? - requests.first_seq;
         requests.recent.get(usize::try_from(offset).ok()?)
     }

@@ -8,13 +8,9 @@ use crate::model::limits;
 /// The settings that `apply` uses. Nodes with different settings would diverge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The maximum number of instances in the cluster.
     pub max_instances: u64,
-    /// The maximum number of leases in the cluster.
     pub max_leases: u64,
-    /// The maximum number of instances attached to one lease.
     pub max_instances_per_lease: u64,
-    /// The maximum number of fences (tombstones of removed instances).
     pub max_fences: u64,
     /// The newest format that may be used, or 0 for the newest one that all members support.
     pub format_max: u32,
@@ -37,7 +33,6 @@ impl Default for Settings {
 
 /// New values for some of the [`Settings`]. Fields that are `None` stay unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields are those of Settings")]
 pub struct SettingsChange {
     pub max_instances: Option<u64>,
     pub max_leases: Option<u64>,
@@ -48,7 +43,6 @@ pub struct SettingsChange {
 }
 
 impl SettingsChange {
-    /// Returns the settings after the change.
     #[must_use]
     pub fn applied_to(&self, before: &Settings) -> Settings {
         let Self {
@@ -73,7 +67,6 @@ impl SettingsChange {
 /// A format of the log and the snapshots: their encoding, and the rules by which entries are applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Format {
-    /// The format's number.
     pub number: u32,
     /// The Roster version of the leader that enabled this format; empty for the first format.
     pub version: String,

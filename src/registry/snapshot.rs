@@ -29,7 +29,7 @@ macro_rules! bail {
     };
 }
 
-/// Bails unless the condition holds.
+/// Returns an [`InvalidSnapshot`] error unless the condition holds.
 macro_rules! ensure {
     ($condition:expr, $($message:tt)+) => {
         if !$condition {
@@ -47,46 +47,30 @@ const REVISION_MAX: Revision = Revision(1 << 62);
 pub enum SnapshotItem {
     /// The format of all other items. Omitted for format 1.
     Format(Format),
-    /// The state's counters and settings.
     State {
-        /// The registry's revision.
         revision: Revision,
-        /// The current lease time.
         clock: LeaseTime,
-        /// The next lease id to assign.
         next_lease_id: LeaseId,
-        /// The replicated settings.
         settings: Settings,
     },
-    /// A lease.
     Lease {
-        /// The lease's id.
         lease_id: LeaseId,
-        /// The lease's TTL.
         ttl: Ttl,
         /// True if the lease belongs to a single instance and is removed with it.
         own: bool,
-        /// The lease time after which the lease may expire.
         deadline: LeaseTime,
     },
-    /// An instance record.
     Instance(Arc<Instance>),
-    /// A tombstone that rejects stale incarnations of a removed instance.
     Fence {
-        /// The key that is fenced.
         key: InstanceKey,
-        /// The highest incarnation that is rejected.
         incarnation: Incarnation,
-        /// The lease time after which the fence expires.
         until: LeaseTime,
     },
-    /// A recent request and its outcome.
     Request(DedupEntry),
 }
 
 impl State {
     /// Returns the items of the state, in canonical order.
-    #[must_use]
     pub fn items(&self) -> Box<dyn Iterator<Item = SnapshotItem> + Send + '_> {
         let format = (self.format.number > Format::FIRST).then(|| SnapshotItem::Format(self.format.clone()));
         let state = SnapshotItem::State {
@@ -98,7 +82,7 @@ impl State {
         let lease = |(lease_id, keys, lease): (LeaseId, &LeaseKeys, &Lease)| SnapshotItem::Lease {
             lease_id,
             ttl: lease.ttl,
-            own: matches!(keys, LeaseKeys::Own(_)),
+            own: keys.is_own(),
             deadline: lease.deadline,
         };
         let fence = |(key, fence): (&InstanceKey, &Fence)| SnapshotItem::Fence {
@@ -176,7 +160,6 @@ struct PendingLease {
     keys: Option<LeaseKeys>,
 }
 
-/// A state that is being restored.
 #[derive(Default)]
 struct StateBuilder {
     state: State,

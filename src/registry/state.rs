@@ -29,44 +29,30 @@ pub struct State {
 }
 
 impl State {
-    /// Returns the registry's revision.
-    #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// Returns the current lease time.
-    #[must_use]
     pub fn clock(&self) -> LeaseTime {
         self.clock
     }
 
-    /// Returns the format in use.
-    #[must_use]
     pub fn format(&self) -> &Format {
         &self.format
     }
 
-    /// Returns the replicated settings.
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// Returns the number of instances.
-    #[must_use]
     pub fn instance_count(&self) -> usize {
         self.instances.len()
     }
 
-    /// Returns the number of leases.
-    #[must_use]
     pub fn lease_count(&self) -> usize {
         self.leases.len()
     }
 
-    /// Returns the record with this key, if the instance exists.
-    #[must_use]
     pub fn instance(&self, key: &InstanceKey) -> Option<&Arc<Instance>> {
         self.instances.get(key)
     }
@@ -102,7 +88,6 @@ impl State {
     }
 
     /// Estimates the memory of the records that this state doesn't share with a `newer` state of the same node.
-    #[must_use]
     pub fn unshared_bytes(&self, newer: &Self) -> u64 {
         let replaced_bytes = newer.replaced_bytes.saturating_sub(self.replaced_bytes);
         replaced_bytes.min(self.record_bytes)

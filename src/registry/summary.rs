@@ -9,17 +9,11 @@ use crate::model::{Instance, InstanceKey, Namespace, Revision, ServiceKey, Servi
 /// A service, with the number of its instances in each status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceSummary {
-    /// The namespace of the service.
     pub namespace: Namespace,
-    /// The name of the service.
     pub service: ServiceName,
-    /// The number of instances with the status `STARTING`.
     pub starting: u32,
-    /// The number of instances with the status `UP`.
     pub up: u32,
-    /// The number of instances with the status `DRAINING`.
     pub draining: u32,
-    /// The number of instances with the status `DOWN`.
     pub down: u32,
     /// The highest `mod_revision` of the current instances.
     pub mod_revision: Revision,
@@ -28,11 +22,9 @@ pub struct ServiceSummary {
 /// A namespace, with the number of its services and instances.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamespaceSummary {
-    /// The name of the namespace.
     pub namespace: Namespace,
     /// The number of services with at least one instance.
     pub services: u32,
-    /// The number of instances of all services.
     pub instances: u32,
 }
 

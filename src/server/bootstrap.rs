@@ -40,7 +40,6 @@ const FIRST_NODE: NodeId = NodeId(1);
 /// The names and peer addresses of nodes.
 type NodeList = [(NodeName, String)];
 
-/// Returns a fatal error that prevents this node from joining its cluster.
 fn fail<T>(reason: String) -> Result<T, ServerError> {
     Err(ServerError::Bootstrap(reason))
 }
@@ -306,7 +305,6 @@ fn check_order(hello: &HelloResponse, position: u64) -> Result<(), ServerError> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::PeersConfig;
 
     fn info(node_id: u64, name: &str) -> NodeInfo {
         NodeInfo {
@@ -369,11 +367,11 @@ mod tests {
     }
 
     fn peers(bootstrap: &Bootstrap) -> Arc<Peers> {
-        Peers::new(PeersConfig {
-            name: bootstrap.name.clone(),
-            runtime: tokio::runtime::Handle::current(),
-            connector: Default::default(),
-        })
+        Peers::new(
+            bootstrap.name.clone(),
+            tokio::runtime::Handle::current(),
+            Default::default(),
+        )
     }
 
     #[test]

@@ -28,19 +28,19 @@ Examples:
 pub struct DevOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 1, value_parser = parse_node_count)]
-    pub nodes: usize,
+    nodes: usize,
     /// Directory for the data [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
     /// Client port of the first node; each further node uses the next port; 0 = any free ports
     #[arg(long, value_name = "PORT", default_value_t = 7400)]
-    pub port: u16,
+    port: u16,
     /// Log level or filter: error, warn, info, debug, or for example info,roster::raft=debug
     #[arg(long, env = "ROSTER_LOG", value_name = "FILTER")]
-    pub log: Option<String>,
+    log: Option<String>,
     /// Log one JSON object per line
     #[arg(long, env = "ROSTER_LOG_JSON", value_parser = clap::builder::BoolishValueParser::new())]
-    pub log_json: bool,
+    log_json: bool,
 }
 
 fn parse_node_count(text: &str) -> Result<usize, String> {
@@ -53,9 +53,6 @@ fn parse_node_count(text: &str) -> Result<usize, String> {
 
 /// Runs a cluster until the process receives SIGTERM or SIGINT. Calls `on_ready` with the client endpoints once all
 /// nodes are ready. Blocks.
-///
-/// # Errors
-/// The cluster could not start, or had to stop because of an error.
 pub fn run_dev(options: &DevOptions, on_ready: impl FnOnce(&[String])) -> Result<(), ServerError> {
     let log_filter = parse_log_filter(options.log.as_deref().or(Some("warn")))?;
     let temp_dir;

@@ -5,21 +5,15 @@
 //!
 //! If a disk write hangs, the node exits, so that another node can lead.
 
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{io, sync::atomic::Ordering, time::Duration};
 
 use tokio::{task::JoinHandle, time::Instant};
 
+use super::node_storage::NodeStorage;
 use crate::{
     node::Node,
-    raft::{DiskSpace, Fatal},
-    storage::{DataDir, LogStore},
+    raft::{DiskSpace, FatalErrorSlot},
+    storage::DataDir,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,7 +23,6 @@ const FULL_THRESHOLD_MIN_BYTES: u64 = 96 << 20;
 const HEADROOM_BYTES: u64 = 32 << 20;
 /// The hysteresis band above the full threshold. Within it, a disk is `Low` unless it was already `Full`.
 const HYSTERESIS_BYTES: u64 = 32 << 20;
-/// A write pending for longer than this is logged as slow.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(2);
 /// A write pending for longer than this is considered hung, which is fatal.
 const HUNG_WRITE_THRESHOLD: Duration = Duration::from_secs(10);
@@ -64,20 +57,20 @@ impl PauseDetector {
     }
 }
 
-/// Monitors the disk until the node stops. Stores in `usable_bytes` how much can be written before the disk is full.
-pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal: Fatal, usable_bytes: Arc<AtomicU64>) {
+/// Monitors the disk until the node stops. Keeps [`NodeStorage::usable_bytes`] up to date.
+pub(super) async fn monitor(node: Node, storage: NodeStorage) {
     let stop = node.stopping();
     let (mut space, mut is_slow) = (DiskSpace::Enough, false);
     let mut pending_task: Option<JoinHandle<io::Result<u64>>> = None;
     let mut pauses = PauseDetector::new(Instant::now());
     loop {
         let running_for = pauses.running_for(Instant::now());
-        let stats = log.stats();
-        is_slow = check_write_age(&fatal, is_slow, stats.oldest_write_age.min(running_for));
+        let stats = storage.log.stats();
+        is_slow = check_write_age(&storage.fatal, is_slow, stats.oldest_write_age.min(running_for));
         // `statvfs` can block forever on a hung disk. Run it in the background so that this loop still detects the
         // hang.
         let mut task = pending_task.take().unwrap_or_else(|| {
-            let data_dir = data_dir.clone();
+            let data_dir = storage.data_dir.clone();
             tokio::task::spawn_blocking(move || free_bytes(&data_dir, space == DiskSpace::Enough))
         });
         match tokio::time::timeout(CHECK_INTERVAL, &mut task).await {
@@ -85,7 +78,8 @@ pub(super) async fn monitor(node: Node, data_dir: DataDir, log: LogStore, fatal:
                 let full_threshold = full_threshold(node.raft().next_snapshot_bytes());
                 let next = classify(space, free, full_threshold);
                 log_change(space, next, free, full_threshold.saturating_add(HYSTERESIS_BYTES));
-                usable_bytes.store(free.saturating_sub(full_threshold), Ordering::Relaxed);
+                let usable_bytes = free.saturating_sub(full_threshold);
+                storage.usable_bytes.store(usable_bytes, Ordering::Relaxed);
                 space = next;
             }
             Ok(Ok(Err(error))) => tracing::debug!(%error, "cannot determine free disk space"),
@@ -146,7 +140,7 @@ fn log_change(previous: DiskSpace, now: DiskSpace, free_bytes: u64, needed_bytes
 }
 
 /// Logs a slow write and reports a hung one as fatal. Returns true if the disk is slow.
-fn check_write_age(fatal: &Fatal, was_slow: bool, write_age: Duration) -> bool {
+fn check_write_age(fatal: &FatalErrorSlot, was_slow: bool, write_age: Duration) -> bool {
     if write_age > HUNG_WRITE_THRESHOLD {
         fatal.report(format!(
             "the disk has not finished a write for {} s",
@@ -201,7 +195,7 @@ mod tests {
 
     #[test]
     fn only_hung_write_is_fatal() {
-        let fatal = Fatal::default();
+        let fatal = FatalErrorSlot::default();
         assert!(!check_write_age(&fatal, false, Duration::from_millis(500)));
         assert!(check_write_age(&fatal, false, Duration::from_secs(3)));
         assert_eq!(fatal.reason(), None);

@@ -8,7 +8,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// File descriptors reserved for internal use: 128 inbound peer connections, a few dozen outbound ones, and the
 /// database's files.
 const RESERVED_FILES: u64 = 384;
-/// The node logs a warning if its limit is lower than this.
 const WARNING_THRESHOLD: u64 = 1_024;
 
 /// Raises the soft limit to the hard limit. Many systems default to 1,024 for compatibility with `select`.

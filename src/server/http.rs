@@ -1,10 +1,7 @@
 //! Serves `/livez`, `/readyz` and `/metrics` on the client port, and keeps the gRPC health service up to date.
 
 use std::{
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -17,15 +14,13 @@ use axum::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::metrics;
+use super::{metrics, node_storage::NodeStorage};
 use crate::{
     node::Node,
     service::{Api, Readiness},
-    storage::LogStore,
     wire::request::ReadOptions,
 };
 
-/// The timeout of the read that `/readyz` performs.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The health service reports a node as ready if a quorum has confirmed its state within this time.
 const READY_MAX_AGE: Duration = Duration::from_secs(2);
@@ -37,20 +32,19 @@ const NO_CLUSTER: (StatusCode, &str) = (
 /// The content type of the OpenMetrics text format, which Prometheus also reads.
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The handlers' state: the node (unset until it has joined its cluster), its log, and its usable disk space.
-type HttpState = State<(Arc<OnceLock<Node>>, LogStore, Arc<AtomicU64>)>;
+type HttpState = State<(Arc<OnceLock<Node>>, NodeStorage)>;
 
-/// Returns the routes. Until `node` is set, the node is live but not ready.
-pub(super) fn router(node: Arc<OnceLock<Node>>, log: LogStore, usable_bytes: Arc<AtomicU64>) -> Router {
+/// Returns the routes. `node` is set once the node has joined its cluster. Until then, it is live but not ready.
+pub(super) fn router(node: Arc<OnceLock<Node>>, storage: NodeStorage) -> Router {
     Router::new()
         .route("/livez", get("ok\n"))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics_page))
-        .with_state((node, log, usable_bytes))
+        .with_state((node, storage))
 }
 
 /// Performs a linearizable read, because a ready node must be able to serve one.
-async fn ready(State((node, ..)): HttpState) -> Result<&'static str> {
+async fn ready(State((node, _)): HttpState) -> Result<&'static str> {
     let node = node.get().ok_or(NO_CLUSTER)?;
     match node.read(ReadOptions::default(), Instant::now() + READY_TIMEOUT).await {
         Ok(_) => Ok("ok\n"),
@@ -58,12 +52,8 @@ async fn ready(State((node, ..)): HttpState) -> Result<&'static str> {
     }
 }
 
-async fn metrics_page(State((node, log, usable_bytes)): HttpState) -> Result<impl IntoResponse> {
-    let page = metrics::page(
-        node.get().ok_or(NO_CLUSTER)?,
-        log.stats(),
-        usable_bytes.load(Ordering::Relaxed),
-    );
+async fn metrics_page(State((node, storage)): HttpState) -> Result<impl IntoResponse> {
+    let page = metrics::page(node.get().ok_or(NO_CLUSTER)?, &storage);
     Ok(([(http::header::CONTENT_TYPE, METRICS_TYPE)], page))
 }
 

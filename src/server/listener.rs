@@ -36,7 +36,6 @@ const PENDING_RESETS_MAX: usize = 20;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// The grace period for open connections at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The minimum interval between two log messages about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -135,7 +134,6 @@ async fn serve_connection(connection: Connection, api: Api, stop: CancellationTo
     }
 }
 
-/// Adds a hint to common bind errors.
 fn with_hint(error: io::Error) -> io::Error {
     let hint = match error.kind() {
         io::ErrorKind::AddrInUse => "another process, perhaps another node, uses the port",

@@ -1,20 +1,22 @@
 //! The metrics of a node, in the text format that Prometheus scrapes.
 
+use std::sync::atomic::Ordering;
+
 use prometheus_client::{
     encoding::text::encode,
     metrics::{counter::ConstCounter, gauge::ConstGauge},
     registry::Registry,
 };
 
+use super::node_storage::NodeStorage;
 use crate::{
     node::Node,
     raft::{DiskSpace, Role},
-    storage::LogStats,
     telemetry,
 };
 
-/// Returns the current metrics of a node.
-pub(super) fn page(node: &Node, log: LogStats, usable_disk_bytes: u64) -> String {
+pub(super) fn page(node: &Node, storage: &NodeStorage) -> String {
+    let (log, usable_disk_bytes) = (storage.log.stats(), storage.usable_bytes.load(Ordering::Relaxed));
     let (status, state, hub) = (node.status(), node.state(), node.hub().stats());
     let disk_full = node.raft().disk_space() >= DiskSpace::Full;
     let age = node.age().map_or(-1.0, |age| age.as_secs_f64());

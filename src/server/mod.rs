@@ -15,7 +15,10 @@ mod watchdog;
 
 use std::{path::PathBuf, time::Duration};
 
-use tokio::runtime::{Builder, Handle};
+use tokio::{
+    runtime::{Builder, Handle},
+    signal::unix::{Signal, SignalKind, signal},
+};
 use tracing_subscriber::EnvFilter;
 
 pub use self::dev::{DevOptions, run_dev};
@@ -31,7 +34,6 @@ use crate::{
 const RAFT_THREADS_MAX: usize = 2;
 /// The number of CPUs per Raft thread. The API runtime gets a thread for each remaining CPU.
 const CPUS_PER_RAFT_THREAD: usize = 4;
-/// The shutdown timeout for each runtime.
 const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs one node of a cluster
@@ -50,10 +52,10 @@ Examples:
 pub struct ServerOptions {
     /// The settings from flags and environment variables.
     #[command(flatten)]
-    pub settings: Settings,
+    settings: Settings,
     /// TOML file with settings
     #[arg(long, env = "ROSTER_CONFIG", value_name = "FILE")]
-    pub config: Option<PathBuf>,
+    config: Option<PathBuf>,
     /// Check the configuration and exit
     #[arg(long)]
     pub check: bool,
@@ -62,37 +64,25 @@ pub struct ServerOptions {
 /// An error that stops a server, or prevents it from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A call to the operating system failed, for example to start a thread or create a directory.
     #[error("{context}: {error}")]
     System {
-        /// The operation that failed.
         context: String,
-        /// The underlying OS error.
         #[source]
         error: std::io::Error,
     },
-    /// The data directory can't be used.
     #[error(transparent)]
     Data(#[from] crate::storage::OpenError),
-    /// The data directory belongs to another node.
     #[error("--data-dir {}: the directory belongs to node {} of cluster {}: check --name and --data-dir",
         path.display(), owner.name, owner.cluster_id)]
-    WrongDataDir {
-        /// The data directory.
-        path: PathBuf,
-        /// The identity that is stored in the directory.
-        owner: Identity,
-    },
+    WrongDataDir { path: PathBuf, owner: Identity },
     /// The node can't join its cluster.
     #[error("{0}")]
     Bootstrap(String),
-    /// Raft could not start.
     #[error(transparent)]
     Raft(#[from] crate::raft::StartError),
-    /// The running node hit a fatal error.
     #[error("the node stopped: {0}")]
     Fatal(String),
 }
@@ -105,9 +95,6 @@ impl ServerError {
 }
 
 /// Runs a node until it receives SIGTERM or SIGINT. Blocks.
-///
-/// # Errors
-/// The node could not start, or had to stop because of an error.
 pub fn run(options: ServerOptions) -> Result<(), ServerError> {
     let settings = match &options.config {
         Some(path) => options.settings.with_fallback(Settings::read(path)?),
@@ -179,13 +166,12 @@ fn run_process(
 
 /// The signals that stop a node.
 struct Signals {
-    terminate: tokio::signal::unix::Signal,
-    interrupt: tokio::signal::unix::Signal,
+    terminate: Signal,
+    interrupt: Signal,
 }
 
 impl Signals {
     fn new() -> Result<Self, ServerError> {
-        use tokio::signal::unix::{SignalKind, signal};
         let handler = |kind| signal(kind).map_err(ServerError::system("cannot install signal handlers"));
         Ok(Self {
             terminate: handler(SignalKind::terminate())?,

@@ -1,31 +1,34 @@
 //! Opens a node's data directory when the node starts.
 
-use std::time::Duration;
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use super::ServerError;
 use crate::{
     config::Config,
-    raft::Fatal,
+    raft::FatalErrorSlot,
     storage::{DataDir, LogStorage as _, LogStore, OpenError, SnapshotStore, verify_no_gap},
 };
 
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An open data directory whose contents have been checked.
+/// An open data directory whose contents have been checked. Clones share their state.
+#[derive(Clone)]
 pub(super) struct NodeStorage {
     pub(super) data_dir: DataDir,
     pub(super) log: LogStore,
     pub(super) snapshots: SnapshotStore,
-    pub(super) fatal: Fatal,
+    pub(super) fatal: FatalErrorSlot,
     /// True if the log is initialized. If not, the node is new, even if it already has an identity.
     pub(super) has_log: bool,
+    /// The number of bytes that can be written before the disk counts as full.
+    pub(super) usable_bytes: Arc<AtomicU64>,
 }
 
 impl NodeStorage {
     /// Opens the data directory. If the disk is full, waits for space, as a running node does.
-    ///
-    /// # Errors
-    /// The data directory is damaged, belongs to another node or can't be used.
     pub(super) async fn open(config: &Config) -> Result<Self, ServerError> {
         let mut is_retry = false;
         loop {
@@ -45,7 +48,7 @@ impl NodeStorage {
     /// another thread is using the database.
     fn try_open(config: &Config) -> Result<Self, ServerError> {
         let data_dir = DataDir::open(&config.data_dir)?;
-        let fatal = Fatal::default();
+        let fatal = FatalErrorSlot::default();
         let log = {
             let fatal = fatal.clone();
             LogStore::open(&data_dir, move |error| fatal.report(error.to_string()))
@@ -71,6 +74,7 @@ impl NodeStorage {
             snapshots,
             fatal,
             has_log,
+            usable_bytes: Arc::default(),
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Starts one node from its configuration, and shuts it down.
 
 use std::{
-    sync::{Arc, OnceLock, atomic::AtomicU64},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -21,9 +21,9 @@ use super::{
 use crate::{
     config::Config,
     node::{FORMAT_DELAY, MachineClock, Node, NodeParts},
-    peer::{self, PeerHandlers, PeerService, Peers, PeersConfig},
+    peer::{self, PeerHandlers, PeerService, Peers},
     raft::{Raft, RaftOptions},
-    service::{self, Api, Readiness},
+    service::{Api, Readiness},
     storage::{Identity, LogStore},
     watch::{Hub, HubLimits},
 };
@@ -50,7 +50,6 @@ pub(super) struct RunningNode {
 impl RunningNode {
     /// Opens the data directory, joins the cluster and serves both ports. Until the node has joined, calls on the
     /// client port fail with `NOT_READY`, and the peer port serves only the bootstrap RPCs.
-    #[allow(clippy::too_many_lines, reason = "the startup sequence reads best in one place")]
     pub(super) async fn start(config: &Config, raft_runtime: &Handle) -> Result<Self, ServerError> {
         let client = Listener::bind(&config.client, config.insecure).await?;
         let peer = Listener::bind(&config.peer, config.insecure).await?;
@@ -63,7 +62,7 @@ impl RunningNode {
             "starting"
         );
         let storage = NodeStorage::open(config).await?;
-        let (data_dir, log, has_log) = (storage.data_dir.clone(), storage.log.clone(), storage.has_log);
+        let (data_dir, has_log) = (storage.data_dir.clone(), storage.has_log);
         if data_dir.identity().is_none() {
             config.check_initial_cluster()?;
         }
@@ -72,22 +71,17 @@ impl RunningNode {
         let tasks = TaskTracker::new();
         let (stop_client_port, stop_peer_port) = (CancellationToken::new(), CancellationToken::new());
         let http_node = Arc::new(OnceLock::new());
-        let usable_bytes = Arc::new(AtomicU64::new(0));
-        let api = Api::new(http::router(http_node.clone(), log.clone(), usable_bytes.clone()));
+        let api = Api::new(http::router(http_node.clone(), storage.clone()));
         api.set_readiness(Readiness::NotReady).await;
         tasks.spawn(listener::serve(client.socket, api.clone(), stop_client_port.clone()));
-        let bootstrap = Bootstrap::new(config.name.clone(), client.address.clone(), data_dir.clone(), has_log);
+        let bootstrap = Bootstrap::new(config.name.clone(), client.address.clone(), data_dir, has_log);
         let peer_service = PeerService::new(Arc::new(bootstrap.clone()));
         let shutdown = stop_peer_port.clone().cancelled_owned();
         let peer_server = peer::serve(peer.socket, peer_service.clone(), shutdown);
         raft_runtime.spawn(peer_server.inspect_err(|error| tracing::error!(%error, "peer port failed")));
 
         // Join the cluster.
-        let peers = Peers::new(PeersConfig {
-            name: config.name.clone(),
-            runtime: raft_runtime.clone(),
-            connector: Connector::default(),
-        });
+        let peers = Peers::new(config.name.clone(), raft_runtime.clone(), Connector::default());
         let initial_cluster = match config.initial_cluster.as_slice() {
             [] => &[(config.name.clone(), peer.address)],
             nodes => nodes,
@@ -102,7 +96,7 @@ impl RunningNode {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
             consensus: Arc::new(raft.clone()),
-            forwards: Arc::new(service::Forwards::new(node.clone())),
+            forwards: Arc::new(node.clone()),
         });
         if let Some(members) = initial_members {
             raft.initialize(&members).await?;
@@ -120,20 +114,14 @@ impl RunningNode {
         http_node.get_or_init(|| node.clone());
         tasks.spawn(http::update_health(node.clone(), api, is_ready.clone()));
         tasks.spawn_on(watchdog::monitor(node.clone(), storage.fatal.clone()), raft_runtime);
-        tasks.spawn(disk::monitor(
-            node.clone(),
-            data_dir,
-            log.clone(),
-            storage.fatal,
-            usable_bytes,
-        ));
+        tasks.spawn(disk::monitor(node.clone(), storage.clone()));
         tasks.close();
         let cluster_id = identity.cluster_id;
         tracing::info!(node = %config.name, %cluster_id, client_addr = %client.address, "serving");
         Ok(Self {
             client_address: client.address,
             node,
-            log,
+            log: storage.log,
             is_ready,
             tasks,
             stop_client_port,
@@ -194,7 +182,7 @@ async fn start_node(
     let (log, snapshots) = (storage.log.clone(), storage.snapshots.clone());
     let options = RaftOptions {
         timings: config.timings,
-        kept_behind_snapshot: config.log_kept_entries,
+        log_kept_entries: config.log_kept_entries,
         snapshot_after_bytes: config.snapshot_after_bytes,
         fatal: storage.fatal.clone(),
         ..RaftOptions::new(identity.clone(), raft_runtime.clone())
@@ -214,8 +202,8 @@ async fn start_node(
     Ok((node, raft))
 }
 
-/// Tells the other members that this node is back. If there is no leader, asks for an election, because this node may
-/// have the longest log.
+/// Tells the other members that this node has restarted. If there is no leader, asks for an election, because this node
+/// may have the longest log.
 async fn announce_restart(raft: Raft, peers: Arc<Peers>) {
     peers.greet_all(&raft.members()).await;
     raft.elect_if_no_leader();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::{task::JoinHandle, time::Instant};
 
-use crate::{node::Node, raft::Fatal, telemetry};
+use crate::{node::Node, raft::FatalErrorSlot, telemetry};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A stall this long triggers a leadership transfer. A healthy proposer loop runs at least every 100 ms.
@@ -50,7 +50,7 @@ impl StallDetector {
 }
 
 /// Monitors the API's threads until the node stops. Must run on Raft's threads.
-pub(super) async fn monitor(node: Node, fatal: Fatal) {
+pub(super) async fn monitor(node: Node, fatal: FatalErrorSlot) {
     let stop = node.stopping();
     let mut detector = StallDetector::new(Instant::now());
     let mut transfer: Option<JoinHandle<bool>> = None;

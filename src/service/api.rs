@@ -45,7 +45,6 @@ pub enum Readiness {
     Ready,
     /// The node is running, but has no quorum or no state yet.
     NotReady,
-    /// The node is shutting down.
     Stopping,
 }
 
@@ -68,7 +67,6 @@ struct Services {
 impl Api {
     /// Creates a service for health, reflection and `http_routes`. API calls fail with `NOT_READY` until
     /// [`Api::start`] is called.
-    #[must_use]
     pub fn new(http_routes: Router) -> Self {
         let health = HealthReporter::new();
         let reflection = || {

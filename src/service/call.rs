@@ -1,31 +1,26 @@
 //! Deadlines, response headers and response streams, which all handlers share.
 
-use std::{
-    pin::Pin,
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::{future, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{
-    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
+    StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use prost::Message;
 use tokio::{sync::mpsc, time::Instant};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, metadata::MetadataMap};
 
-use super::status::read_error;
+use super::status::{read_error, with_quota};
 use crate::{
     model::Revision,
-    node::{Freshness, Node, NodeError, Read},
+    node::{CALL_TIMEOUT, Freshness, Node, NodeError},
     registry::State,
     wire::{ApiError, Reason, request::ReadOptions, time::duration_to_proto, v1},
 };
 
-/// The maximum time that a call waits for a quorum, regardless of the client's deadline.
-pub(super) const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream is closed if its client reads nothing for this long, which frees the buffered messages.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The node shortens the caller's timeout by 10%, but by no more than this. That leaves time to send an error response,
@@ -33,17 +28,18 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 pub(super) type RpcResult<T> = Result<tonic::Response<T>, Status>;
+pub(super) type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Returns the node's deadline for a call: shortly before the caller's, and at most [`MAX_CALL_TIMEOUT`] from now.
+/// Returns the node's deadline for a call: shortly before the caller's, and at most [`CALL_TIMEOUT`] from now.
 pub(super) fn deadline(metadata: &MetadataMap) -> Instant {
     let timeout = metadata
         .get("grpc-timeout")
         .and_then(|text| text.to_str().ok())
         .and_then(parse_timeout);
-    let time_left = timeout.map_or(MAX_CALL_TIMEOUT, |timeout| {
+    let time_left = timeout.map_or(CALL_TIMEOUT, |timeout| {
         timeout - (timeout / 10).min(MAX_DEADLINE_MARGIN)
     });
-    Instant::now() + time_left.min(MAX_CALL_TIMEOUT)
+    Instant::now() + time_left.min(CALL_TIMEOUT)
 }
 
 /// Parses a gRPC timeout: up to eight digits and a unit. Returns `None` if it is invalid, so that it is ignored.
@@ -94,7 +90,7 @@ pub(super) fn encode(message: &impl Message) -> Bytes {
 
 /// Returns the response header and a state that meets the consistency requirements in `options`.
 pub(super) async fn read(node: &Node, options: ReadOptions, deadline: Instant) -> Result<(v1::Header, State), Status> {
-    let Read { state, freshness } = node.read(options, deadline).await.map_err(read_error)?;
+    let (state, freshness) = node.read(options, deadline).await.map_err(read_error)?;
     Ok((header(node, state.revision(), freshness), state))
 }
 
@@ -106,54 +102,34 @@ pub(super) async fn reserve<'a, T>(tx: &'a mpsc::Sender<T>, name: &str) -> Resul
     // A disconnected client never receives the error, so the message only covers the timeout.
     let seconds = STALL_TIMEOUT.as_secs();
     let message = format!("{name} closed: client has not read for {seconds} s");
-    let mut error = ApiError::new(Reason::Overloaded, message);
-    error.quota = Some((name.into(), format!("{seconds} s without reading")));
-    Err(Box::new(error))
+    let error = ApiError::new(Reason::Overloaded, message);
+    Err(with_quota(error, name, format!("{seconds} s without reading")).into())
 }
 
-/// A stream of the responses that a task produces. Dropping the stream aborts the task.
-#[derive(Debug)]
-pub(super) struct ResponseStream<T> {
-    receiver: mpsc::Receiver<T>,
-    /// `None` once the stream has ended.
-    task: Option<AbortOnDropHandle<Result<(), Status>>>,
-}
-
-impl<T> ResponseStream<T> {
-    /// Spawns `task` and buffers up to `capacity` of its responses. The task's result becomes the final status, which
-    /// follows the last response and needs no buffer space.
-    pub(super) fn spawn<F>(capacity: usize, task: impl FnOnce(mpsc::Sender<T>) -> F) -> Self
-    where
-        F: Future<Output = Result<(), Status>> + Send + 'static,
-    {
-        let (sender, receiver) = mpsc::channel(capacity);
-        let task = Some(AbortOnDropHandle::new(tokio::spawn(task(sender))));
-        Self { receiver, task }
-    }
-}
-
-impl<T: Send + 'static> ResponseStream<Vec<T>> {
-    /// Flattens batches of responses. A whole batch becomes ready at once, so the transport can send it in one frame.
-    pub(super) fn flatten_batches(self) -> BoxStream<'static, Result<T, Status>> {
-        self.map_ok(|batch| stream::iter(batch).map(Ok)).try_flatten().boxed()
-    }
-}
-
-impl<T> Stream for ResponseStream<T> {
-    type Item = Result<T, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(response) = ready!(self.receiver.poll_recv(cx)) {
-            return Poll::Ready(Some(Ok(response)));
-        }
-        let Some(task) = &mut self.task else {
-            return Poll::Ready(None);
-        };
+/// Spawns `task` and returns the stream of its responses, of which up to `capacity` are buffered. The task's result
+/// becomes the final status, which follows the last response and needs no buffer space. Dropping the stream aborts the
+/// task.
+pub(super) fn spawn_stream<T, F>(capacity: usize, task: impl FnOnce(mpsc::Sender<T>) -> F) -> ResponseStream<T>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let (sender, receiver) = mpsc::channel(capacity);
+    let task = AbortOnDropHandle::new(tokio::spawn(task(sender)));
+    let error = stream::once(task).filter_map(|joined| {
         // Joining only fails if the runtime is shutting down.
-        let result = ready!(task.poll_unpin(cx)).unwrap_or_else(|_| Err(read_error(NodeError::ShuttingDown)));
-        self.task = None;
-        Poll::Ready(result.err().map(Err))
-    }
+        let result = joined.unwrap_or_else(|_| Err(read_error(NodeError::ShuttingDown)));
+        future::ready(result.err())
+    });
+    ReceiverStream::new(receiver).map(Ok).chain(error.map(Err)).boxed()
+}
+
+/// Flattens batches of responses. A whole batch becomes ready at once, so the transport can send it in one frame.
+pub(super) fn flatten_batches<T: Send + 'static>(batches: ResponseStream<Vec<T>>) -> ResponseStream<T> {
+    batches
+        .map_ok(|batch| stream::iter(batch).map(Ok))
+        .try_flatten()
+        .boxed()
 }
 
 #[cfg(test)]
@@ -183,17 +159,17 @@ mod tests {
             }
             deadline(&metadata) - Instant::now()
         };
-        assert_eq!(time_left(None), MAX_CALL_TIMEOUT);
-        assert_eq!(time_left(Some("60S")), MAX_CALL_TIMEOUT);
+        assert_eq!(time_left(None), CALL_TIMEOUT);
+        assert_eq!(time_left(Some("60S")), CALL_TIMEOUT);
         assert_eq!(time_left(Some("2S")), Duration::from_millis(1_900));
         assert_eq!(time_left(Some("100m")), Duration::from_millis(90));
         assert_eq!(time_left(Some("0m")), Duration::ZERO);
-        assert_eq!(time_left(Some("nonsense")), MAX_CALL_TIMEOUT);
+        assert_eq!(time_left(Some("nonsense")), CALL_TIMEOUT);
     }
 
     #[tokio::test]
     async fn stream_status_follows_all_messages() {
-        let stream = ResponseStream::spawn(2, |responses| async move {
+        let stream = spawn_stream(2, |responses| async move {
             for number in 0..5 {
                 responses.reserve().await.unwrap().send(number);
             }
@@ -208,14 +184,13 @@ mod tests {
 
     #[tokio::test]
     async fn batches_are_flattened() {
-        let batches = ResponseStream::spawn(2, |responses| async move {
+        let batches = spawn_stream(2, |responses| async move {
             for batch in [vec![0, 1], vec![], vec![2]] {
                 responses.reserve().await.unwrap().send(batch);
             }
             Err(Status::aborted("closed"))
         });
-        let got: Vec<_> = batches
-            .flatten_batches()
+        let got: Vec<_> = flatten_batches(batches)
             .map(|response| response.map_err(|status| status.message().to_owned()))
             .collect()
             .await;
@@ -226,7 +201,7 @@ mod tests {
     async fn stalled_client_gets_overloaded_error() {
         let (error_tx, mut error_rx) = mpsc::channel(1);
         let start = Instant::now();
-        let stream = ResponseStream::spawn(2, |responses| async move {
+        let stream = spawn_stream(2, |responses| async move {
             loop {
                 match reserve(&responses, "test").await {
                     Ok(permit) => permit.send(7),
@@ -248,9 +223,9 @@ mod tests {
     #[tokio::test]
     async fn dropped_stream_stops_its_task() {
         let (tx, mut rx) = mpsc::channel::<()>(1);
-        let stream = ResponseStream::<()>::spawn(1, |_responses| async move {
+        let stream: ResponseStream<()> = spawn_stream(1, |_responses| async move {
             let _tx = tx;
-            std::future::pending().await
+            future::pending().await
         });
         drop(stream);
         assert_eq!(rx.recv().await, None);

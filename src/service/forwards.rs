@@ -12,28 +12,14 @@ use crate::{
     wire::internal::{ForwardPageRequest, ForwardPageResponse, ForwardRequest, ForwardResponse},
 };
 
-/// The handler for forwarded requests.
-#[derive(Clone)]
-pub struct Forwards {
-    node: Node,
-}
-
-impl Forwards {
-    /// Creates the handler for this node.
-    #[must_use]
-    pub fn new(node: Node) -> Self {
-        Self { node }
-    }
-}
-
-impl ForwardHandler for Forwards {
+impl ForwardHandler for Node {
     fn forwarded(&self, from: NodeId, request: ForwardRequest) -> BoxFuture<'static, ForwardResponse> {
-        let node = self.node.clone();
-        Box::pin(async move { node.forwarded(from, request).await })
+        let node = self.clone();
+        Box::pin(async move { node.serve_forwarded(from, request).await })
     }
 
     fn forward_page(&self, request: ForwardPageRequest) -> BoxFuture<'static, Result<ForwardPageResponse, Status>> {
-        let (node, ForwardPageRequest { method, request }) = (self.node.clone(), request);
+        let (node, ForwardPageRequest { method, request }) = (self.clone(), request);
         Box::pin(async move {
             let (registry, leases) = (RegistryService { node: node.clone() }, LeasesService { node });
             let result = match registry.forwarded_page(&method, &request).await {

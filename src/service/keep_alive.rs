@@ -8,12 +8,12 @@ use tokio::{sync::mpsc, time::Instant};
 use tonic::{Status, Streaming};
 
 use super::{
-    call::{ResponseStream, encode, header, reserve},
+    call::{ResponseStream, encode, flatten_batches, header, reserve, spawn_stream},
     status::{invalid_write, stream_error, write_error},
 };
 use crate::{
     model::{LeaseId, Revision, limits::RENEWAL_IDS_MAX},
-    node::{Freshness, Node, NodeError, Renewed},
+    node::{Freshness, Node, NodeError},
     registry::RenewalOutcome,
     wire::{
         lease::renewal_to_proto,
@@ -31,20 +31,22 @@ const IDS_IN_FLIGHT_MAX: usize = 2 * RENEWAL_IDS_MAX;
 /// The maximum number of response batches that a stream buffers. A batch is full at [`RENEWAL_IDS_MAX`] ids.
 const MAX_BUFFERED_BATCHES: usize = 2;
 
+/// The outcomes of a request's valid ids, in the same order. `None` if a quorum has confirmed none of them.
+type Outcomes = Option<Vec<RenewalOutcome>>;
+
 /// Renews leases and returns a result for each of them. Renewals that aren't committed by the deadline are reported as
 /// `UNCONFIRMED`. On an error, no lease was renewed.
 pub(super) async fn renew(node: &Node, renew: Renew, deadline: Instant) -> Result<raw::RenewResponse, NodeError> {
     let result = tokio::time::timeout_at(deadline, renew_valid_ids(node, &renew)).await;
-    let on_timeout = |_| Ok((node.revision(), Vec::new()));
-    let (revision, outcomes) = result.unwrap_or_else(on_timeout)?;
+    let (revision, outcomes) = result.unwrap_or_else(|_| Ok((node.revision(), None)))?;
     Ok(response(node, &renew, revision, outcomes, &mut None))
 }
 
-/// Renews the leases with valid ids and returns their results in the same order. [`Node::renew`] enforces a timeout.
-async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, Vec<Renewed>), NodeError> {
+/// Renews the leases with valid ids. [`Node::renew`] enforces a timeout.
+async fn renew_valid_ids(node: &Node, renew: &Renew) -> Result<(Revision, Outcomes), NodeError> {
     let ids: Vec<LeaseId> = renew.lease_ids.iter().flatten().copied().collect();
     if ids.is_empty() {
-        return Ok((node.revision(), Vec::new()));
+        return Ok((node.revision(), None));
     }
     node.renew(ids).await
 }
@@ -57,26 +59,22 @@ fn response(
     node: &Node,
     renew: &Renew,
     revision: Revision,
-    outcomes: Vec<Renewed>,
+    outcomes: Outcomes,
     last: &mut LastHeader,
 ) -> raw::RenewResponse {
     // The response is stale unless a quorum has confirmed it, which takes at least one committed renewal.
-    let is_confirmed = !outcomes.is_empty() && outcomes.iter().all(|outcome| matches!(outcome, Renewed::Known(_)));
-    let freshness = if is_confirmed {
+    let freshness = if outcomes.is_some() {
         Freshness::Linearizable
     } else {
         Freshness::Stale(node.age())
     };
-    let mut outcomes = outcomes.into_iter();
+    let mut outcomes = outcomes.unwrap_or_default().into_iter();
     let mut min_ttl = None;
     let mut results = Vec::with_capacity(renew.requested_ids.len());
     for (id, &lease_id) in renew.lease_ids.iter().zip(&renew.requested_ids) {
         let renewal = match id {
             None => Some(RenewalOutcome::NotFound),
-            Some(_) => match outcomes.next() {
-                Some(Renewed::Known(renewal)) => Some(renewal),
-                Some(Renewed::Unconfirmed) | None => None,
-            },
+            Some(_) => outcomes.next(),
         };
         if let Some(RenewalOutcome::Renewed { ttl, .. }) = renewal {
             min_ttl = Some(min_ttl.map_or(ttl, |min_ttl| ttl.min(min_ttl)));
@@ -94,10 +92,10 @@ fn response(
 }
 
 /// Serves a KeepAlive stream until the client half-closes it or the node stops. Responses may be out of order.
-pub(super) fn stream(node: Node, requests: Streaming<v1::RenewRequest>) -> ResponseStream<Vec<raw::RenewResponse>> {
-    ResponseStream::spawn(MAX_BUFFERED_BATCHES, |responses| async move {
+pub(super) fn stream(node: Node, requests: Streaming<v1::RenewRequest>) -> ResponseStream<raw::RenewResponse> {
+    flatten_batches(spawn_stream(MAX_BUFFERED_BATCHES, |responses| async move {
         serve(&node, requests, responses).await
-    })
+    }))
 }
 
 async fn serve(
@@ -116,10 +114,12 @@ async fn serve(
             Some(results) = next_batch(&mut in_flight), if !in_flight.is_empty() => {
                 ids_in_flight -= results.iter().map(|(count, _)| count).sum::<usize>();
                 let (mut batch, mut header, mut failure) = (Vec::with_capacity(results.len()), None, None);
-                for (_, result) in results {
+                for (_, (renew, result)) in results {
                     match result {
-                        Ok((renew, revision, outcomes)) => {
-                            batch.push(response(node, &renew, revision, outcomes, &mut header));
+                        Ok((revision, outcomes)) => batch.push(response(node, &renew, revision, outcomes, &mut header)),
+                        // Overload doesn't close the stream: the renewals are reported as unconfirmed.
+                        Err(NodeError::Overloaded { .. }) => {
+                            batch.push(response(node, &renew, node.revision(), None, &mut header));
                         }
                         Err(error) => failure = Some(write_error(error)),
                     }
@@ -140,7 +140,10 @@ async fn serve(
                     let renew = request::renew(request).map_err(invalid_write)?;
                     let count = renew.requested_ids.len();
                     ids_in_flight += count;
-                    in_flight.push(async move { (count, renew_for_stream(node, renew).await) });
+                    in_flight.push(async move {
+                        let result = renew_valid_ids(node, &renew).await;
+                        (count, (renew, result))
+                    });
                 }
             }
         }
@@ -167,15 +170,6 @@ async fn next_batch<T>(stream: &mut (impl Stream<Item = (usize, T)> + Unpin)) ->
     })
     .await;
     (!batch.is_empty()).then_some(batch)
-}
-
-/// Renews leases for a stream. Overload doesn't close the stream: the renewals are reported as unconfirmed.
-async fn renew_for_stream(node: &Node, renew: Renew) -> Result<(Renew, Revision, Vec<Renewed>), NodeError> {
-    match renew_valid_ids(node, &renew).await {
-        Ok((revision, outcomes)) => Ok((renew, revision, outcomes)),
-        Err(NodeError::Overloaded { .. }) => Ok((renew, node.revision(), Vec::new())),
-        Err(error) => Err(error),
-    }
 }
 
 #[cfg(test)]

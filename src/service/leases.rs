@@ -1,10 +1,9 @@
 //! The `roster.v1.Leases` service.
 
-use futures_util::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    call::{RpcResult, deadline},
+    call::{ResponseStream, RpcResult, deadline},
     keep_alive,
     paging::{serve_forwarded, serve_page},
     registry::{unexpected_outcome, write},
@@ -62,11 +61,10 @@ impl Leases for LeasesService {
         let Outcome::Revoked { existed, removed } = outcome else {
             return Err(unexpected_outcome());
         };
-        let removed = count_to_proto(removed);
         Ok(Response::new(v1::RevokeLeaseResponse {
             header: Some(header),
             existed,
-            removed,
+            removed: count_to_proto(removed),
         }))
     }
 
@@ -109,10 +107,10 @@ impl Leases for LeasesService {
         result.map(Response::new).map_err(write_error)
     }
 
-    type KeepAliveStream = BoxStream<'static, Result<raw::RenewResponse, Status>>;
+    type KeepAliveStream = ResponseStream<raw::RenewResponse>;
 
     async fn keep_alive(&self, request: Request<Streaming<v1::RenewRequest>>) -> RpcResult<Self::KeepAliveStream> {
-        let batches = keep_alive::stream(self.node.clone(), request.into_inner());
-        Ok(Response::new(batches.flatten_batches()))
+        let responses = keep_alive::stream(self.node.clone(), request.into_inner());
+        Ok(Response::new(responses))
     }
 }

@@ -1,8 +1,7 @@
 //! The gRPC services of the client port.
 //!
 //! A handler decodes the request, calls [`crate::node`] and encodes the response. Handlers contain no registry logic
-//! and depend on neither openraft nor RocksDB. [`Forwards`] serves the requests that other nodes forward for their
-//! clients.
+//! and depend on neither openraft nor RocksDB.
 //!
 //! All handlers follow these rules:
 //!
@@ -16,7 +15,7 @@
 //! |---|---|
 //! | `api` | the entry point, which selects the service for a call; health and reflection |
 //! | `registry`, `leases`, `cluster` | the services of `roster.v1` |
-//! | `watch`, `keep_alive` | long-lived streams |
+//! | `watch`, `watch_many`, `keep_alive` | long-lived streams |
 //! | `paging` | pages of a list, all at one revision |
 //! | `status` | mapping from the node's errors to gRPC statuses |
 //! | `call` | deadlines, response headers, response streams |
@@ -34,8 +33,6 @@ mod read_timeout;
 mod registry;
 mod status;
 mod watch;
+mod watch_many;
 
-pub use self::{
-    api::{Api, Readiness},
-    forwards::Forwards,
-};
+pub use self::api::{Api, Readiness};

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::{
-    call::{deadline, header, read},
+    call::{RpcResult, deadline, header, read},
     status::read_error,
 };
 use crate::{
@@ -46,14 +46,15 @@ const INLINE_SCAN_MAX: usize = 20_000;
 struct AlreadyForwarded;
 
 /// Serves a paged read. Calls `respond` with the current state for the first page, and with the pinned state for later
-/// pages. If another node holds the pin, forwards the call to that node's handler for `method` instead.
+/// pages. If another node holds the pin, forwards the call to that node, where [`serve_forwarded`] passes it to
+/// the handler for `method`.
 pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = Result<R, Status>>>(
     node: &'a Node,
     method: &str,
     call: &Request<impl Message>,
     request: PageRequest<C>,
     respond: impl FnOnce(v1::Header, Page<'a, C>) -> F,
-) -> Result<Response<R>, Status> {
+) -> RpcResult<R> {
     let deadline = deadline(call.metadata());
     let (header, state) = match &request.token {
         None => read(node, request.read, deadline).await?,
@@ -95,11 +96,7 @@ pub(super) async fn serve_page<'a, C, R: Message + Default, F: Future<Output = R
 }
 
 /// Decodes a request that another node has forwarded, passes it to its handler, and encodes the response.
-pub(super) async fn serve_forwarded<
-    Q: Message + Default,
-    R: Message,
-    F: Future<Output = Result<Response<R>, Status>>,
->(
+pub(super) async fn serve_forwarded<Q: Message + Default, R: Message, F: Future<Output = RpcResult<R>>>(
     encoded: &[u8],
     handler: impl FnOnce(Request<Q>) -> F,
 ) -> Result<Vec<u8>, Status> {
@@ -157,12 +154,10 @@ impl<C: Cursor> Page<'_, C> {
     }
 }
 
-/// Returns the error for a list that can't be continued.
 pub(super) fn page_expired() -> Status {
     read_error(NodeError::PageExpired)
 }
 
-/// The elements of one page.
 #[derive(Debug)]
 pub(super) struct FilledPage<T> {
     pub(super) elements: Vec<T>,

@@ -10,14 +10,13 @@ use std::{
     time::Duration,
 };
 
+use axum::BoxError;
 use bytes::Bytes;
 use http::Request;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
 use super::status::malformed_request;
-
-type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// The timeout for receiving a complete request message. It starts when a read first blocks.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +39,6 @@ pub(super) fn with_read_timeout<B>(request: Request<B>) -> Request<TimedBody<B>>
     })
 }
 
-/// A request body with a read timeout.
 pub(super) struct TimedBody<B> {
     body: B,
     is_stream: bool,
@@ -50,12 +48,12 @@ pub(super) struct TimedBody<B> {
 
 impl<B> Body for TimedBody<B>
 where
-    B: Body<Data = Bytes, Error: Into<Error>> + Unpin,
+    B: Body<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
     type Data = Bytes;
-    type Error = Error;
+    type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         // Check the deadline first, because bytes that trickle in must not extend the timeout.
         if !self.timer.as_ref().is_some_and(|timer| timer.is_elapsed()) {
             let frame = Pin::new(&mut self.body).poll_frame(cx).map_err(Into::into);

@@ -10,18 +10,19 @@ use super::{
     call::{ResponseStream, RpcResult, deadline, encode, header, read},
     paging::{PAGE_MAX_BYTES, fill_instances, serve_forwarded, serve_page},
     status::{invalid_write, not_found, read_error, write_error},
-    watch,
+    watch::serve_watch,
+    watch_many::serve_watch_many,
 };
 use crate::{
     model::InstanceId,
     node::{Freshness, Node, NodeError},
     registry::{BatchRegister, Command, Outcome, Rejection},
     wire::{
+        command::register_effect_to_proto,
         instance::{encoded, encoded_uncached},
         lease::count_to_proto,
         member::position_to_proto,
         raw,
-        reply::register_effect_to_proto,
         request::{self, Write, WriteRequest},
         served::registry_server::Registry,
         time::duration_to_proto,
@@ -188,18 +189,17 @@ impl Registry for RegistryService {
     type WatchStream = ResponseStream<raw::SharedWatchResponse>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
-        watch::serve_watch(self.node.clone(), request).await.map(Response::new)
+        serve_watch(self.node.clone(), request).await.map(Response::new)
     }
 
     type WatchManyStream = ResponseStream<raw::SharedWatchResponse>;
 
     async fn watch_many(&self, request: Request<Streaming<v1::WatchManyRequest>>) -> RpcResult<Self::WatchManyStream> {
-        let stream = watch::serve_watch_many(self.node.clone(), request.into_inner());
-        Ok(Response::new(stream))
+        Ok(Response::new(serve_watch_many(self.node.clone(), request.into_inner())))
     }
 }
 
-/// Validates a write and proposes it. Returns the header of the response, and the outcome.
+/// Validates a write and passes it to [`Node::write`]. Returns the header of the response, and the outcome.
 pub(super) fn write(
     node: &Node,
     request: Request<WriteRequest>,

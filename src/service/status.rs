@@ -3,7 +3,7 @@
 use tonic::{Code, Status};
 
 use crate::{
-    model::{InstanceKey, Revision},
+    model::{InstanceKey, LeaseId, Revision},
     node::NodeError,
     registry::Rejection,
     wire::{ApiError, FieldErrors, Reason, WriteOutcome},
@@ -116,7 +116,7 @@ fn rejection_to_api_error(rejection: Rejection) -> ApiError {
     let message = rejection.to_string();
     let new = |reason| ApiError::new(reason, message);
     let instance_resource = |key: &InstanceKey| Some(("instance".to_owned(), key.to_string()));
-    let lease_resource = |id: crate::model::LeaseId| Some(("lease".to_owned(), id.to_string()));
+    let lease_resource = |id: LeaseId| Some(("lease".to_owned(), id.to_string()));
     match rejection {
         Rejection::InstanceNotFound(key) => ApiError {
             resource: instance_resource(&key),
@@ -155,7 +155,7 @@ fn rejection_to_api_error(rejection: Rejection) -> ApiError {
     }
 }
 
-fn with_quota(mut error: ApiError, subject: &str, limit: impl Into<String>) -> ApiError {
+pub(super) fn with_quota(mut error: ApiError, subject: &str, limit: impl Into<String>) -> ApiError {
     error.quota = Some((subject.into(), limit.into()));
     error
 }

@@ -29,7 +29,6 @@ pub(super) const LOG_FORMAT: &str = "log-format";
 pub(super) const SNAPSHOTS: &str = "snapshots";
 const FILE_NAMES: [&str; 6] = [LOCK, IDENTITY, RESERVE, LOG, LOG_FORMAT, SNAPSHOTS];
 
-/// The maximum number of bytes that are read from the lock file.
 const PID_MAX_BYTES: u64 = 20;
 /// The size of the reserved space, which is enough for hours of renewals.
 const RESERVE_BYTES: u64 = 32 << 20;
@@ -59,10 +58,6 @@ impl Drop for Inner {
 
 impl DataDir {
     /// Opens and locks the directory, and reads its identity. Creates the directory with mode 0700 if it doesn't exist.
-    ///
-    /// # Errors
-    /// The directory can't be used, another process uses it, or its identity is damaged. The message names the path and
-    /// a remedy.
     pub fn open(path: &Path) -> Result<Self, OpenError> {
         let path = std::path::absolute(path).context("resolve", path)?;
         create_directory(&path)?;
@@ -92,23 +87,17 @@ impl DataDir {
     }
 
     /// Returns the absolute path.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.0.path
     }
 
-    /// Returns the node and cluster that the directory belongs to, or `None` before [`DataDir::save_identity`].
-    #[must_use]
+    /// Returns `None` before the first [`DataDir::save_identity`].
     pub fn identity(&self) -> Option<&Identity> {
         self.0.identity.get()
     }
 
-    /// Stores the identity durably. It can't be changed later, and saving the same identity again does nothing. Blocks
-    /// for a few syncs.
-    ///
-    /// # Errors
-    /// [`StorageError::InvalidOperation`] if the directory has another identity; [`StorageError::Failed`] if it can't
-    /// be written.
+    /// Stores the identity durably. Saving the same identity again does nothing, and saving a different one fails with
+    /// [`StorageError::InvalidOperation`]. Blocks for a few syncs.
     pub fn save_identity(&self, identity: &Identity) -> Result<(), StorageError> {
         let _guard = self.0.identity_lock.lock();
         match self.identity() {
@@ -127,24 +116,18 @@ impl DataDir {
     }
 
     /// Returns the free space that this process can use, in bytes, excluding reserved space.
-    ///
-    /// # Errors
-    /// The file system can't report its free space.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let stat = rustix::fs::statvfs(&self.0.path)?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
     }
 
     /// Returns the reserved space in bytes, or 0 if none is allocated.
-    #[must_use]
     pub fn reserve_bytes(&self) -> u64 {
         fs::metadata(self.path().join(RESERVE)).map_or(0, |metadata| metadata.blocks() * 512)
     }
 
-    /// Allocates the reserved space if it is missing and the disk could fill up soon. Blocks on disk I/O.
-    ///
-    /// # Errors
-    /// The allocation failed, or the file system doesn't support `fallocate`.
+    /// Allocates the reserved space if it is missing and the disk could fill up soon. Blocks on disk I/O. Fails if the
+    /// file system doesn't support `fallocate`.
     pub fn allocate_reserve(&self) -> io::Result<()> {
         if self.reserve_bytes() >= RESERVE_BYTES || !FREE_SPACE_RANGE_FOR_RESERVE.contains(&self.free_bytes()?) {
             return Ok(());

@@ -29,7 +29,6 @@ const BLOCK_CACHE_BYTES: usize = 4 << 20;
 const MARKERS_BUFFER_BYTES: usize = 1 << 20;
 /// The write-ahead log size limit, as a multiple of the write buffer size. It bounds the replay on open.
 const WAL_MAX_BUFFERS: u64 = 3;
-/// The readahead size for sequential reads.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 const INFO_LOG_MAX_BYTES: usize = 4 << 20;
 const INFO_LOGS_MAX: usize = 4;
@@ -39,7 +38,6 @@ const TABLE_BYTES_PER_SYNC: u64 = 1 << 20;
 /// The number of uncompacted table files at which RocksDB stalls writes. A full disk stops them long before that.
 const LEVEL_ZERO_FILES_MAX: i32 = 1 << 20;
 
-/// An open database.
 pub(super) struct Database {
     db: DB,
     path: PathBuf,
@@ -129,8 +127,7 @@ impl Database {
         }
     }
 
-    /// Returns the index at which the log starts.
-    pub(super) fn start(&self) -> Result<u64, StorageError> {
+    pub(super) fn start_index(&self) -> Result<u64, StorageError> {
         let Some(value) = self.marker(START_KEY)? else {
             return Ok(0);
         };
@@ -174,10 +171,9 @@ impl Database {
         Ok(iterator.key().and_then(encoding::log_index))
     }
 
-    /// Returns an empty batch with a capacity of `bytes`.
-    pub(super) fn batch(&self, bytes: usize) -> Batch<'_> {
+    pub(super) fn batch(&self, capacity_bytes: usize) -> Batch<'_> {
         Batch {
-            batch: WriteBatch::with_capacity_bytes(bytes),
+            batch: WriteBatch::with_capacity_bytes(capacity_bytes),
             log: self.log(),
             buffer: Vec::new(),
         }
@@ -244,10 +240,7 @@ pub(super) struct EntryReader<'a> {
 }
 
 impl EntryReader<'_> {
-    /// Returns the next entry, or `None` after the last one.
-    ///
-    /// # Errors
-    /// [`StorageError::Corrupt`] for a damaged or missing entry.
+    /// Returns the next entry, or `None` after the last one. A gap in the indexes is reported as corruption.
     pub(super) fn next(&mut self) -> Result<Option<RawEntry>, StorageError> {
         if self.is_positioned {
             self.iterator.next();
@@ -292,8 +285,7 @@ impl Batch<'_> {
         self.batch.delete_range_cf(self.log, start, end);
     }
 
-    /// Sets the index at which the log starts.
-    pub(super) fn put_start(&mut self, start: u64) {
+    pub(super) fn put_start_index(&mut self, start: u64) {
         self.put_marker(START_KEY, &encoding::log_key(start));
     }
 

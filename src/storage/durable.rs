@@ -47,7 +47,6 @@ pub(super) fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Reads a text file. Returns `None` if it doesn't exist.
 pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>, OpenError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
@@ -62,7 +61,7 @@ pub(super) fn parse<'a>(path: &Path, text: &'a str, title: &str, supported: u32)
     let body = without_checksum(text).ok_or_else(|| OpenError::corrupt(path.display(), "checksum mismatch"))?;
     let mut lines = body.lines();
     match lines.next().and_then(|line| line.strip_prefix(title)?.parse().ok()) {
-        Some(found) if found > supported => Err(OpenError::Newer {
+        Some(found) if found > supported => Err(OpenError::NewerFormat {
             path: path.to_owned(),
             found,
             supported,

@@ -18,22 +18,18 @@ use bytes::Bytes;
 
 /// The newest supported format.
 const FORMAT: u8 = 1;
-/// The header size: one format version byte and a four-byte checksum.
 const HEADER_BYTES: usize = 5;
 
 /// A log entry: opaque bytes with a log index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawEntry {
-    /// The log index.
     pub index: u64,
-    /// The contents.
     pub bytes: Bytes,
 }
 
 /// A small value that is stored alongside the log. Markers are written in order with the entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Marker {
-    /// The latest vote of this node.
     Vote,
     /// The last index known to be committed. This is only a hint, and is written without a sync.
     Committed,
@@ -57,15 +53,12 @@ impl Marker {
     }
 }
 
-/// The key under which the first index of the log is stored.
 pub(super) const START_KEY: [u8; 1] = *b"s";
 
-/// Returns the key of an entry.
 pub(super) fn log_key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-/// Returns the index of the entry with this key, or `None` if it isn't the key of an entry.
 pub(super) fn log_index(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.try_into().ok()?))
 }
@@ -79,10 +72,7 @@ pub(super) fn encode(buffer: &mut Vec<u8>, key: &[u8], bytes: &[u8]) {
     buffer.extend_from_slice(bytes);
 }
 
-/// Verifies a value, and returns its bytes.
-///
-/// # Errors
-/// A description of the damage.
+/// Verifies a value, and returns its bytes or a description of the damage.
 pub(super) fn decode<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], &'static str> {
     let Some((&[format, a, b, c, d], bytes)) = value.split_first_chunk::<HEADER_BYTES>() else {
         return Err("value is shorter than its header");

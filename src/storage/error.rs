@@ -30,35 +30,17 @@ pub enum OpenError {
     /// Permission was denied, or the file system is read-only.
     #[error("{0}, or choose another data directory")]
     AccessDenied(String, #[source] io::Error),
-    /// The path exists, but isn't a directory.
     #[error("{} is not a directory: choose a directory, or a path that doesn't exist yet", .0.display())]
     NotADirectory(PathBuf),
-    /// The file system is full.
     #[error("no space left on the disk for {}", .0.display())]
     DiskFull(PathBuf, #[source] Box<dyn Error + Send + Sync>),
-    /// Another process uses the directory.
     #[error("{} is in use by {}: stop that process, or choose another data directory",
         path.display(), pid.map_or_else(|| "another process".to_owned(), |id| format!("process {id}")))]
-    InUse {
-        /// The directory.
-        path: PathBuf,
-        /// The id of the other process, if known.
-        pid: Option<u32>,
-    },
-    /// A newer release wrote the data.
+    InUse { path: PathBuf, pid: Option<u32> },
     #[error("{} has format {found}, but this release supports formats up to {supported}: use the release that wrote it, or a newer one", path.display())]
-    Newer {
-        /// The file with the newer format.
-        path: PathBuf,
-        /// The format of the file.
-        found: u32,
-        /// The newest format that this release supports.
-        supported: u32,
-    },
-    /// Stored data is damaged.
+    NewerFormat { path: PathBuf, found: u32, supported: u32 },
     #[error("{0}")]
     Corrupt(Corruption),
-    /// The file system or the database returned another error.
     #[error(transparent)]
     Other(StorageError),
 }
@@ -78,7 +60,6 @@ impl From<StorageError> for OpenError {
     }
 }
 
-/// Converts file system errors to [`OpenError`].
 pub(super) trait Context<T> {
     /// Adds the attempted action, such as "create", and the path to an error.
     fn context(self, action: &'static str, path: &Path) -> Result<T, OpenError>;
@@ -105,21 +86,17 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
 }
 
 /// An error from an open store. The node must stop afterwards, because in-flight writes may or may not be on
-/// disk. The exceptions are [`StorageError::Order`], [`StorageError::InvalidOperation`] and
+/// disk. The exceptions are [`StorageError::OutOfOrder`], [`StorageError::InvalidOperation`] and
 /// [`StorageError::DamagedSnapshot`].
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     /// The file system or the database failed.
     #[error("cannot {action} {}: {source}", path.display())]
     Failed {
-        /// The affected path.
         path: PathBuf,
-        /// The attempted action.
         action: &'static str,
-        /// The underlying error.
         source: Arc<dyn Error + Send + Sync>,
     },
-    /// Stored data is damaged.
     #[error("{0}")]
     Corrupt(Corruption),
     /// An earlier failure stopped the store. This operation had no effect.
@@ -130,12 +107,7 @@ pub enum StorageError {
     Closed,
     /// The log entries aren't consecutive. None of them was appended.
     #[error("log entry {found} is out of order: expected {expected}")]
-    Order {
-        /// The index that should come next.
-        expected: u64,
-        /// The index of the entry.
-        found: u64,
-    },
+    OutOfOrder { expected: u64, found: u64 },
     /// The caller violated the contract of the store. This operation had no effect.
     #[error("invalid use of storage: {0}")]
     InvalidOperation(&'static str),
@@ -159,8 +131,6 @@ impl StorageError {
         }
     }
 
-    /// Returns true if the operation failed because the disk was full.
-    #[must_use]
     pub fn is_disk_full(&self) -> bool {
         match self {
             Self::Failed { source, .. } => {
@@ -173,8 +143,6 @@ impl StorageError {
     }
 }
 
-/// Returns true if an operation failed because the disk was full.
-#[must_use]
 pub fn is_disk_full(error: &io::Error) -> bool {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<StorageError>());
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

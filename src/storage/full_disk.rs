@@ -17,17 +17,15 @@ use super::{
     DataDir,
     database::Database,
     error::{OpenError, StorageError},
-    log_writer::{Shared, State},
+    log_writer::{LogWriter, State},
 };
 
 /// The free space that RocksDB needs to reopen the database and resume writing.
 const MIN_FREE_BYTES: u64 = 16 << 20;
-/// The interval at which the writer checks for space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The poll interval while draining in-flight reads from the old database.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The location and settings of the log's database.
 pub(super) struct DatabaseConfig {
     pub(super) data_dir: DataDir,
     pub(super) path: PathBuf,
@@ -49,7 +47,7 @@ impl DatabaseConfig {
     }
 }
 
-impl Shared {
+impl LogWriter {
     /// Waits until the disk has space, and reopens the database. `is_retry` is true if the same batch failed again
     /// after an earlier recovery.
     ///

@@ -20,11 +20,8 @@ const FORMAT: u32 = 1;
 /// The node and cluster that a data directory belongs to. It never changes once it has been saved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The id of the cluster.
     pub cluster_id: ClusterId,
-    /// The id of the node.
     pub node_id: NodeId,
-    /// The name of the node.
     pub name: NodeName,
 }
 
@@ -75,7 +72,7 @@ mod tests {
     #[test]
     fn newer_format_is_not_damage() {
         let newer = durable::with_checksum("roster identity 2\nanything\n".to_owned());
-        assert!(matches!(parse(&newer), Err(OpenError::Newer { found: 2, .. })));
+        assert!(matches!(parse(&newer), Err(OpenError::NewerFormat { found: 2, .. })));
         let damaged = identity().to_text().replace("node 3", "node 4");
         assert!(matches!(parse(&damaged), Err(OpenError::Corrupt(_))));
         let short = durable::with_checksum("roster identity 1\nnode 3\n".to_owned());

@@ -13,7 +13,6 @@ use std::{collections::VecDeque, ops::Range};
 
 use super::{encoding::RawEntry, error::StorageError};
 
-/// The per-entry memory overhead of the tail.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug)]
@@ -35,7 +34,6 @@ pub(super) struct LogState {
     tail_max_bytes: usize,
 }
 
-/// The locations of the entries in a range.
 #[derive(Debug)]
 pub(super) struct EntryLocations {
     /// The first entries, which must be read from disk.
@@ -57,7 +55,6 @@ impl LogState {
         }
     }
 
-    /// Returns the indexes of the log. The range is empty if there are no entries.
     pub(super) fn range(&self) -> Range<u64> {
         self.start..self.next
     }
@@ -77,7 +74,7 @@ impl LogState {
     /// that has never been purged may start at any index.
     ///
     /// # Errors
-    /// [`StorageError::Order`] if the entries would leave a gap or overlap. Nothing is appended in that case.
+    /// [`StorageError::OutOfOrder`] if the entries would leave a gap or overlap. Nothing is appended in that case.
     pub(super) fn append(&mut self, entries: &[RawEntry], sequence: u64) -> Result<bool, StorageError> {
         let Some(first) = entries.first() else { return Ok(false) };
         let is_new = self.start == self.next && !self.is_purged;
@@ -86,7 +83,7 @@ impl LogState {
         for (expected, entry) in (expected..).zip(entries) {
             if entry.index != expected || entry.index == u64::MAX {
                 let found = entry.index;
-                return Err(StorageError::Order { expected, found });
+                return Err(StorageError::OutOfOrder { expected, found });
             }
         }
         if is_new {
@@ -132,7 +129,6 @@ impl LogState {
         removed_range
     }
 
-    /// Marks all writes through `sequence` as durable.
     pub(super) fn mark_durable(&mut self, sequence: u64) {
         let pending = self.tail.iter().rev().take_while(|item| item.sequence > sequence);
         self.durable_end = self.next - pending.count() as u64;
@@ -252,7 +248,7 @@ mod tests {
         with_gap.remove(1);
         assert!(matches!(
             log.append(&with_gap, 2),
-            Err(StorageError::Order { expected: 3, found: 4 })
+            Err(StorageError::OutOfOrder { expected: 3, found: 4 })
         ));
         assert_eq!(log.range(), 0..2);
     }
@@ -265,7 +261,7 @@ mod tests {
         assert_eq!((log.range(), log.durable_end()), (10..10, 10));
         assert!(matches!(
             log.append(&entries(11..12), 2),
-            Err(StorageError::Order {
+            Err(StorageError::OutOfOrder {
                 expected: 10,
                 found: 11
             })

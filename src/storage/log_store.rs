@@ -4,6 +4,7 @@
 //! queue. Many writes share one fsync (group commit). [`super`] lists the guarantees.
 
 use std::{
+    fmt::{self, Debug},
     ops::Range,
     sync::Arc,
     thread::{self, JoinHandle},
@@ -21,15 +22,49 @@ use super::{
     error::{Context as _, OpenError, StorageError},
     full_disk::DatabaseConfig,
     log_state::EntryLocations,
-    log_storage::LogStorage,
-    log_writer::{Done, Operation, Shared, State},
+    log_writer::{LogWriter, Operation, State, WriteCallback},
 };
 
 /// The prefix of the `log-format` file's first line. [`FORMAT`] follows it.
 const FORMAT_TITLE: &str = "roster log ";
 const FORMAT: u32 = 1;
 
-/// The memory limits of a log.
+/// A log of opaque entries, with markers. Writes are readable immediately, and reach the disk in submission order.
+/// `done` is called once a write has been synced. After a failed write, no later write succeeds. A write blocks only
+/// while the queue of pending writes is full.
+///
+/// [`LogStore`] implements it on disk, and tests implement it with a simulated disk.
+pub trait LogStorage: Debug + Send + Sync + 'static {
+    /// Appends entries. If `entries` is empty, `done` is called once all earlier writes are on disk.
+    ///
+    /// If the entries would leave a gap or overlap, none is appended, and `done` receives [`StorageError::OutOfOrder`].
+    /// An empty log that has never been purged may start at any index.
+    fn append(&self, entries: Vec<RawEntry>, done: WriteCallback);
+
+    /// Writes a marker. Without `done`, the marker becomes durable only with the next synced write.
+    /// [`Marker::Purged`] is rejected.
+    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<WriteCallback>);
+
+    /// Returns the latest value of a marker, whether it is on disk or not.
+    fn marker(&self, marker: Marker) -> Option<Bytes>;
+
+    /// Removes entries at and after `index`. The truncation is durable before any later append completes.
+    fn truncate_from(&self, index: u64) -> Result<(), StorageError>;
+
+    /// Removes all entries through `index`, and sets [`Marker::Purged`] in the same write. `index` may be beyond the
+    /// last entry. The snapshot that covers the entries must already be durable.
+    fn purge_through(&self, index: u64, purged_marker: Bytes) -> Result<(), StorageError>;
+
+    /// Returns the entries of a range, up to `max_bytes`, but at least one if there is any. May block on disk I/O.
+    fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError>;
+
+    /// Like [`LogStorage::read`], but never blocks. Returns `None` if the entries aren't in memory.
+    fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError>;
+
+    /// Returns the indexes of the first and the last entry, whether they are on disk or not.
+    fn bounds(&self) -> (Option<u64>, Option<u64>);
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct LogLimits {
     /// The size limit of the in-memory tail. Entries that aren't durable yet are kept even if they exceed it.
@@ -50,13 +85,11 @@ impl Default for LogLimits {
 /// Statistics of the log, for the metrics and the disk monitor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogStats {
-    /// The number of writes in the queue.
     pub queued_writes: usize,
     /// The age of the oldest unfinished write, excluding the time during which the disk was full.
     pub oldest_write_age: Duration,
     /// True while writes are paused because the disk is full.
     pub is_disk_full: bool,
-    /// The number of syncs since the log was opened.
     pub syncs: u64,
     /// The index of the last entry that would survive a power loss, if there is one.
     pub durable_index: Option<u64>,
@@ -67,12 +100,12 @@ pub struct LogStats {
 pub struct LogStore(Arc<Inner>);
 
 struct Inner {
-    shared: Arc<Shared>,
-    writer: Mutex<Option<JoinHandle<()>>>,
+    writer: Arc<LogWriter>,
+    thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-impl std::fmt::Debug for LogStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl Debug for LogStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LogStore")
             .field("bounds", &self.bounds())
             .finish_non_exhaustive()
@@ -97,9 +130,6 @@ impl LogStore {
     }
 
     /// Like [`LogStore::open`], with custom limits.
-    ///
-    /// # Errors
-    /// See [`LogStore::open`].
     pub fn open_with(
         data_dir: &DataDir,
         limits: LogLimits,
@@ -124,26 +154,22 @@ impl LogStore {
             durable::write_atomically(data_dir.path(), LOG_FORMAT, text.as_bytes()).context("write", &format_path)?;
         }
 
-        let shared = Arc::new(Shared::new(state, config, Box::new(on_fatal)));
-        let writer = thread::Builder::new().name("log-writer".to_owned()).spawn({
-            let shared = Arc::clone(&shared);
-            move || shared.run_writer()
+        let writer = Arc::new(LogWriter::new(state, config, Box::new(on_fatal)));
+        let handle = thread::Builder::new().name("log-writer".to_owned()).spawn({
+            let writer = Arc::clone(&writer);
+            move || writer.run_writer()
         });
-        let writer = Mutex::new(Some(writer.context("start the log writer for", data_dir.path())?));
-        Ok(Self(Arc::new(Inner { shared, writer })))
+        let thread = Mutex::new(Some(handle.context("start the log writer for", data_dir.path())?));
+        Ok(Self(Arc::new(Inner { writer, thread })))
     }
 
-    /// Returns the last index that was purged.
-    #[must_use]
     pub fn purged_through(&self) -> Option<u64> {
-        let log = &self.0.shared.state.lock().log;
+        let log = &self.0.writer.state.lock().log;
         log.range().start.checked_sub(1).filter(|_| log.is_purged())
     }
 
-    /// Returns the current statistics.
-    #[must_use]
     pub fn stats(&self) -> LogStats {
-        self.0.shared.state.lock().stats()
+        self.0.writer.state.lock().stats()
     }
 
     /// Writes and syncs all queued writes, and closes the database. Blocks. Afterwards, all handles return
@@ -153,14 +179,14 @@ impl LogStore {
     /// The failure that stopped the store, now or earlier.
     pub fn flush_and_close(&self) -> Result<(), StorageError> {
         self.0.close();
-        self.0.shared.state.lock().failure.clone().map_or(Ok(()), Err)
+        self.0.writer.state.lock().failure.clone().map_or(Ok(()), Err)
     }
 }
 
 impl LogStorage for LogStore {
-    fn append(&self, entries: Vec<RawEntry>, done: Done) {
+    fn append(&self, entries: Vec<RawEntry>, done: WriteCallback) {
         // The result can be ignored: errors are also reported to the `done` callback.
-        let _ = self.0.shared.submit(Some(done), |state| {
+        let _ = self.0.writer.submit(Some(done), |state| {
             let moves_start = state.log.append(&entries, state.next_sequence)?;
             let new_start = moves_start.then_some(state.log.range().start);
             state.deleted_before = state.deleted_before.min(state.log.range().start);
@@ -168,9 +194,9 @@ impl LogStorage for LogStore {
         });
     }
 
-    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
+    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<WriteCallback>) {
         // Errors go to `done`. If there is no callback, a stopped store is still reported by the next write.
-        let _ = self.0.shared.submit(done, |state| {
+        let _ = self.0.writer.submit(done, |state| {
             if marker == Marker::Purged {
                 return Err(StorageError::InvalidOperation(
                     "only a purge may write the purged marker",
@@ -182,11 +208,11 @@ impl LogStorage for LogStore {
     }
 
     fn marker(&self, marker: Marker) -> Option<Bytes> {
-        self.0.shared.state.lock().markers[marker as usize].clone()
+        self.0.writer.state.lock().markers[marker as usize].clone()
     }
 
     fn truncate_from(&self, index: u64) -> Result<(), StorageError> {
-        self.0.shared.submit(None, |state| {
+        self.0.writer.submit(None, |state| {
             let range = state.log.truncate_from(index);
             Ok((!range.is_empty()).then_some(Operation::Truncate(range)))
         })
@@ -196,7 +222,7 @@ impl LogStorage for LogStore {
         if index >= u64::MAX - 1 {
             return Err(StorageError::InvalidOperation("purge index is out of range"));
         }
-        self.0.shared.submit(None, |state| {
+        self.0.writer.submit(None, |state| {
             if state.log.is_purged() && index < state.log.range().start {
                 return Ok(None);
             }
@@ -210,7 +236,7 @@ impl LogStorage for LogStore {
     }
 
     fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<RawEntry>, StorageError> {
-        let state = self.0.shared.lock_for_read();
+        let state = self.0.writer.lock_for_read();
         state.check_running()?;
         let locations = state.log.find(&range, max_bytes);
         if locations.disk.is_empty() {
@@ -220,29 +246,29 @@ impl LogStorage for LogStore {
         // The view of the database must match the entries in memory, so it is created under the same lock.
         let reader = database.entries(locations.disk.clone());
         drop(state);
-        read_entries(reader, locations, max_bytes).inspect_err(|error| self.0.shared.fail(error))
+        read_entries(reader, locations, max_bytes).inspect_err(|error| self.0.writer.fail(error))
     }
 
     fn read_recent(&self, range: Range<u64>, max_bytes: usize) -> Result<Option<Vec<RawEntry>>, StorageError> {
-        let state = self.0.shared.state.lock();
+        let state = self.0.writer.state.lock();
         state.check_running()?;
         let locations = state.log.find(&range, max_bytes);
         Ok(locations.disk.is_empty().then_some(locations.tail))
     }
 
     fn bounds(&self) -> (Option<u64>, Option<u64>) {
-        let range = self.0.shared.state.lock().log.range();
+        let range = self.0.writer.state.lock().log.range();
         (range.clone().min(), range.max())
     }
 }
 
 impl Inner {
     fn close(&self) {
-        self.shared.close();
+        self.writer.close();
         // If a callback drops the last handle, the writer thread can't join itself. It exits after the callback.
-        if let Some(writer) = self.writer.lock().take()
-            && writer.thread().id() != thread::current().id()
-            && writer.join().is_err()
+        if let Some(handle) = self.thread.lock().take()
+            && handle.thread().id() != thread::current().id()
+            && handle.join().is_err()
         {
             tracing::error!("log writer panicked");
         }

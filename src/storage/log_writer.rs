@@ -39,10 +39,7 @@ const DELETE_AFTER_BYTES: usize = 16 << 20;
 
 /// A callback that receives the result of a write after the sync. It runs on the writer thread, so it must be fast and
 /// must not write to the log.
-pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
-
-/// A callback that receives the first failure.
-type OnFatal = Box<dyn Fn(StorageError) + Send + Sync>;
+pub type WriteCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// A change to the database. `new_start` is the first index of the log after the change.
 pub(super) enum Operation {
@@ -61,7 +58,7 @@ pub(super) enum Operation {
 
 struct QueuedWrite {
     operation: Operation,
-    done: Option<Done>,
+    done: Option<WriteCallback>,
     sequence: u64,
     bytes: usize,
     queued_at: Instant,
@@ -115,7 +112,7 @@ impl State {
         for marker in Marker::ALL {
             state.markers[marker as usize] = database.marker(marker.key())?;
         }
-        let start = database.start()?;
+        let start = database.start_index()?;
         state.log = LogState::new(start, state.markers[Marker::Purged as usize].is_some(), tail_max_bytes);
         let mut reader = database.entries(start..u64::MAX);
         while let Some(entry) = reader.next()? {
@@ -131,7 +128,6 @@ impl State {
         Ok(state)
     }
 
-    /// Returns an error if the store has failed or is closing.
     pub(super) fn check_running(&self) -> Result<(), StorageError> {
         match &self.failure {
             Some(failure) => Err(StorageError::Stopped(Arc::new(failure.clone()))),
@@ -165,7 +161,7 @@ impl State {
         std::mem::replace(&mut self.deleted_before, start)..start
     }
 
-    fn enqueue(&mut self, operation: Operation, done: Option<Done>) {
+    fn enqueue(&mut self, operation: Operation, done: Option<WriteCallback>) {
         let bytes = match &operation {
             Operation::Append { entries, .. } => entries.iter().map(|entry| entry.bytes.len() + OVERHEAD_BYTES).sum(),
             Operation::SetMarker(_, bytes) | Operation::Purge { marker: bytes, .. } => bytes.len(),
@@ -215,8 +211,8 @@ impl State {
     }
 }
 
-/// The state that the handles share with the writer thread.
-pub(super) struct Shared {
+/// The write path of the log. The handles call `submit`, and the writer thread runs `run_writer`.
+pub(super) struct LogWriter {
     pub(super) state: Mutex<State>,
     /// Signals that there may be something to write.
     pub(super) wake_writer: Condvar,
@@ -224,11 +220,12 @@ pub(super) struct Shared {
     pub(super) wake_callers: Condvar,
     /// The settings for reopening the database. Holding them also keeps the data directory locked.
     pub(super) config: DatabaseConfig,
-    on_fatal: OnFatal,
+    /// Receives the first failure.
+    on_fatal: Box<dyn Fn(StorageError) + Send + Sync>,
 }
 
-impl Shared {
-    pub(super) fn new(state: State, config: DatabaseConfig, on_fatal: OnFatal) -> Self {
+impl LogWriter {
+    pub(super) fn new(state: State, config: DatabaseConfig, on_fatal: Box<dyn Fn(StorageError) + Send + Sync>) -> Self {
         Self {
             state: Mutex::new(state),
             wake_writer: Condvar::new(),
@@ -242,7 +239,7 @@ impl Shared {
     /// returns. An error is both returned and passed to `done`.
     pub(super) fn submit(
         &self,
-        done: Option<Done>,
+        done: Option<WriteCallback>,
         update: impl FnOnce(&mut State) -> Result<Option<Operation>, StorageError>,
     ) -> Result<(), StorageError> {
         let mut state = self.state.lock();
@@ -360,7 +357,7 @@ impl Shared {
             match &write.operation {
                 Operation::Append { entries, new_start } => {
                     if let Some(start) = new_start {
-                        batch.put_start(*start);
+                        batch.put_start_index(*start);
                     }
                     entries.iter().for_each(|entry| batch.put(entry));
                 }
@@ -370,7 +367,7 @@ impl Shared {
                     marker,
                     delete_range,
                 } => {
-                    batch.put_start(*new_start);
+                    batch.put_start_index(*new_start);
                     batch.put_marker(Marker::Purged.key(), marker);
                     if !delete_range.is_empty() {
                         batch.delete(delete_range);

@@ -31,7 +31,6 @@ mod error;
 mod full_disk;
 mod identity;
 mod log_state;
-mod log_storage;
 mod log_store;
 mod log_writer;
 mod snapshot_file;
@@ -42,17 +41,13 @@ pub use data_dir::DataDir;
 pub use encoding::{Marker, RawEntry};
 pub use error::{Corruption, OpenError, StorageError, is_disk_full};
 pub use identity::Identity;
-pub use log_storage::LogStorage;
-pub use log_store::{LogLimits, LogStats, LogStore};
-pub use log_writer::Done;
-pub use snapshot_file::{SnapshotBytes, SnapshotFile};
+pub use log_store::{LogLimits, LogStats, LogStorage, LogStore};
+pub use log_writer::WriteCallback;
+pub use snapshot_file::SnapshotFile;
 pub use snapshot_store::{ReceivedSnapshot, SnapshotStore, SnapshotWriter};
 
 /// Checks that the latest snapshot covers all purged log entries, so that no part of the history is missing. Must be
 /// called once at startup, before the log or the snapshots are used.
-///
-/// # Errors
-/// [`OpenError::Corrupt`] if the snapshot is missing or too old.
 pub fn verify_no_gap(log: &LogStore, snapshots: &SnapshotStore) -> Result<(), OpenError> {
     let Some(last_purged) = log.purged_through() else {
         return Ok(());

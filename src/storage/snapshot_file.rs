@@ -22,13 +22,11 @@ use bytes::Buf as _;
 
 use super::error::Corruption;
 
-/// The size of the footer: length, checksum, format and magic.
 pub(super) const FOOTER_BYTES: usize = 24;
 const MAGIC: [u8; 8] = *b"RosterSn";
 const FORMAT: u32 = 1;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
-/// The footer of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Footer {
     pub(super) body_bytes: u64,
@@ -36,7 +34,6 @@ pub(super) struct Footer {
 }
 
 impl Footer {
-    /// Creates the footer for a body with this length and checksum.
     pub(super) fn new(body_bytes: u64, body_checksum: u32) -> Self {
         let checksum = crc32c::crc32c_append(body_checksum, &body_bytes.to_le_bytes());
         let checksum = crc32c::crc32c_append(checksum, &FORMAT.to_le_bytes());
@@ -75,7 +72,6 @@ impl Footer {
         Ok(footer)
     }
 
-    /// Returns true if this is the footer of a body with this checksum.
     pub(super) fn matches(self, body_checksum: u32) -> bool {
         self == Self::new(self.body_bytes, body_checksum)
     }
@@ -86,7 +82,7 @@ impl Footer {
 pub struct SnapshotFile {
     /// The last log index that the snapshot covers.
     pub index: u64,
-    /// The path of the file. The file may have been deleted since.
+    /// The file may have been deleted since it was opened.
     pub path: PathBuf,
     /// The size of the whole file, including the footer.
     pub size_bytes: u64,
@@ -97,7 +93,6 @@ pub struct SnapshotFile {
 impl SnapshotFile {
     /// Returns a blocking reader for the body. The checksum is verified only at the end, so after an error, the caller
     /// must discard everything that it has read.
-    #[must_use]
     pub fn read(&self) -> impl Read + Send + use<> {
         let reader = BodyReader {
             snapshot: self.clone(),
@@ -107,12 +102,11 @@ impl SnapshotFile {
         BufReader::with_capacity(READ_BUFFER_BYTES, reader)
     }
 
-    /// Returns a reader for the whole file, including the footer. It is used to send the snapshot to another node,
-    /// which verifies it. Reads are blocking.
-    #[must_use]
-    pub fn bytes(&self) -> SnapshotBytes {
-        SnapshotBytes {
-            snapshot: self.clone(),
+    /// Returns a blocking reader for the whole file, including the footer, to send it to another node. The checksum is
+    /// left for that node to verify.
+    pub fn bytes(&self) -> impl Read + Send + use<> {
+        FileReader {
+            file: Arc::clone(&self.file),
             position: 0,
         }
     }
@@ -140,16 +134,14 @@ impl Read for BodyReader {
     }
 }
 
-/// Reads the file of a snapshot without verifying it.
-#[derive(Debug)]
-pub struct SnapshotBytes {
-    snapshot: SnapshotFile,
+struct FileReader {
+    file: Arc<File>,
     position: u64,
 }
 
-impl Read for SnapshotBytes {
+impl Read for FileReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.snapshot.file.read_at(buffer, self.position)?;
+        let bytes = self.file.read_at(buffer, self.position)?;
         self.position += bytes as u64;
         Ok(bytes)
     }

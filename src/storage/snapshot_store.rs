@@ -35,7 +35,6 @@ const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// A deleted file is truncated in increments of this many bytes.
 const FREE_STEP_BYTES: u64 = 4 << 20;
 const FREE_STEP_PAUSE: Duration = Duration::from_millis(5);
-/// The retry interval for renaming a received snapshot on a full disk.
 const RENAME_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The snapshots in a data directory. Clones are handles to the same store. All methods block on disk I/O.
@@ -89,23 +88,17 @@ impl SnapshotStore {
         })))
     }
 
-    /// Returns the directory that contains the files.
-    #[must_use]
     pub fn directory(&self) -> &Path {
         &self.0.directory
     }
 
     /// Returns the free space on the disk in bytes, excluding reserved space.
-    ///
-    /// # Errors
-    /// The file system can't report its free space.
     pub fn free_bytes(&self) -> io::Result<u64> {
         self.0.data_dir.free_bytes()
     }
 
     /// Returns the available bytes if a snapshot of `size_bytes` doesn't fit, or `None` if it does. Deletes the reserve
-    /// file if that makes the snapshot fit. This pays off because a new snapshot lets the log be purged.
-    #[must_use]
+    /// file if that makes the snapshot fit. The space is regained when the snapshot lets the log be purged.
     pub fn shortage(&self, size_bytes: u64) -> Option<u64> {
         let data_dir = &self.0.data_dir;
         // If the free space is unknown, try to take the snapshot.
@@ -121,15 +114,11 @@ impl SnapshotStore {
     }
 
     /// Returns the complete snapshot with the greatest log index.
-    #[must_use]
     pub fn latest(&self) -> Option<SnapshotFile> {
         self.0.latest.lock().clone()
     }
 
     /// Starts a snapshot of the state at log index `index`.
-    ///
-    /// # Errors
-    /// [`StorageError::Failed`] if the file can't be created.
     pub fn create(&self, index: u64) -> Result<SnapshotWriter, StorageError> {
         let number = self.0.next_file_number.fetch_add(1, Ordering::Relaxed);
         let name = format!("{index:0INDEX_DIGITS$}-{number}.{PARTIAL}");
@@ -146,9 +135,6 @@ impl SnapshotStore {
     }
 
     /// Starts receiving a snapshot file from another node. `size_bytes` includes the footer.
-    ///
-    /// # Errors
-    /// See [`SnapshotStore::create`]. [`StorageError::DamagedSnapshot`] if the file is too short for a snapshot.
     pub fn receive(&self, index: u64, size_bytes: u64) -> Result<ReceivedSnapshot, StorageError> {
         let Some(body_bytes) = size_bytes.checked_sub(FOOTER_BYTES as u64) else {
             return Err(damaged("file is too short to contain a footer".to_owned()));
@@ -292,10 +278,6 @@ pub struct ReceivedSnapshot {
 
 impl ReceivedSnapshot {
     /// Verifies and syncs the snapshot, and returns it, so that it can be read before it is committed.
-    ///
-    /// # Errors
-    /// [`StorageError::DamagedSnapshot`] if the snapshot is incomplete or damaged; [`StorageError::Failed`]
-    /// if the file can't be written.
     pub fn verify_and_sync(&mut self) -> Result<SnapshotFile, StorageError> {
         if let Some(file) = &self.file {
             return Ok(file.clone());
@@ -314,9 +296,6 @@ impl ReceivedSnapshot {
 
     /// Verifies the snapshot and commits it like [`SnapshotWriter::commit`]. If the disk is too full to rename the
     /// file, waits for space, because Raft can't undo the installation of a snapshot.
-    ///
-    /// # Errors
-    /// See [`ReceivedSnapshot::verify_and_sync`] and [`SnapshotWriter::commit`].
     pub fn commit(mut self) -> Result<SnapshotFile, StorageError> {
         let partial = self.verify_and_sync()?;
         let mut is_retry = false;

@@ -63,7 +63,6 @@ pub(super) fn verify(directory: &Path, must_exist: bool) -> Result<Option<String
     Ok(torn_tail)
 }
 
-/// The result of checking a write-ahead log.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Intact,

@@ -47,20 +47,18 @@ pub(crate) fn start(filter: EnvFilter, json: bool) -> io::Result<()> {
 }
 
 /// Returns the number of log lines that were dropped because stderr wasn't read in time.
-#[must_use]
-pub fn dropped_lines() -> u64 {
+pub(crate) fn dropped_lines() -> u64 {
     OUTPUT.get().map_or(0, LogOutput::dropped_lines)
 }
 
 /// Waits up to one second for buffered lines to be written.
-pub fn flush() {
+pub(crate) fn flush() {
     // Best effort: a timeout means that nothing is reading stderr, so there is nowhere to report it.
     let _ = Stderr.flush();
 }
 
 /// The stderr of this process. Once logging has started, writes go through the log buffer and never block.
-#[derive(Clone, Copy, Debug)]
-pub struct Stderr;
+pub(crate) struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -15,15 +15,13 @@ use crate::{
 /// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// Start with a snapshot of the current state.
     Snapshot,
     /// Start with the first change after a revision. If that revision has been compacted, the watch starts
     /// with a snapshot and [`ResetReason::Compacted`]. A revision that this node hasn't reached is an error.
     After(Revision),
     /// Start with the next change.
     Now,
-    /// Start with a snapshot and [`ResetReason::OtherCluster`], because the watcher's position belongs to another
-    /// cluster.
+    /// Start with a snapshot and a reset, because the watcher's position belongs to another cluster.
     OtherCluster,
 }
 
@@ -64,13 +62,11 @@ struct Inner {
 
 impl Changes {
     /// Returns true if other watchers have received the same changes, or may still receive them.
-    #[must_use]
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
     /// Returns the cached encoding of these changes. The first watcher that sends them fills the cache.
-    #[must_use]
     pub fn encoded(&self) -> &OnceLock<Bytes> {
         &self.0.encoded
     }
@@ -96,7 +92,6 @@ impl Deref for Changes {
 pub struct WatchChange {
     /// The revision of the change. If the change came from an installed snapshot, this is the snapshot's revision.
     pub revision: Revision,
-    /// The kind of the change.
     pub kind: ChangeKind,
 }
 
@@ -113,11 +108,8 @@ pub enum ChangeKind {
 /// The reason why an instance has left a watcher's view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemovalReason {
-    /// The instance was deregistered.
     Deregistered,
-    /// The instance's lease expired.
     Expired,
-    /// The instance's lease was revoked.
     Revoked,
     /// The instance still exists, but the selector no longer matches it.
     LeftSelector,
@@ -140,25 +132,14 @@ pub enum ResetReason {
     Compacted,
     /// The watcher was too slow: its unread changes have been compacted.
     Lagged,
-    /// The watcher's position belongs to another cluster.
     OtherCluster,
 }
 
 /// The reason why a watch wasn't opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The node has reached its limit of watches.
     #[error("this node has reached its limit of {limit} watches")]
-    TooMany {
-        /// The maximum number of open watches.
-        limit: usize,
-    },
-    /// The watch starts after a revision that this node hasn't reached.
+    TooMany { limit: usize },
     #[error("revision {requested} is in the future: this node is at revision {current}")]
-    RevisionInFuture {
-        /// The start revision of the watch.
-        requested: Revision,
-        /// The current revision of this node.
-        current: Revision,
-    },
+    RevisionInFuture { requested: Revision, current: Revision },
 }

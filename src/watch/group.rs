@@ -57,7 +57,6 @@ pub(super) struct ResumePoint {
 
 #[derive(Debug, Default)]
 struct Cursor {
-    /// The number of watchers at this cursor.
     watchers: usize,
     cached_step: Option<Step>,
 }

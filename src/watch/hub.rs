@@ -27,7 +27,6 @@ use crate::{
 /// The limits on a node's history and watches. Sizes refer to encoded records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubLimits {
-    /// The maximum number of changes in the history.
     pub history_changes: usize,
     /// The maximum size of the history, including the records that the changes replaced.
     pub history_bytes: usize,
@@ -37,7 +36,6 @@ pub struct HubLimits {
     pub queue_bytes: usize,
     /// The soft limit on the number of changes in a watch step. A revision is never split.
     pub step_changes: usize,
-    /// The maximum number of open watches.
     pub watches: usize,
 }
 
@@ -54,10 +52,8 @@ impl Default for HubLimits {
     }
 }
 
-/// The hub's metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HubStats {
-    /// The number of open watches.
     pub watches: usize,
     /// The number of times that a watcher exceeded its limit of unread changes.
     pub overflows: u64,
@@ -65,7 +61,6 @@ pub struct HubStats {
     pub resets: u64,
     /// The encoded size of the unread changes, counted once per watcher group.
     pub queued_bytes: u64,
-    /// The number of changes in the history.
     pub history_changes: usize,
     /// The encoded size of the history.
     pub history_bytes: usize,
@@ -76,7 +71,6 @@ pub struct HubStats {
 /// A published state of the registry.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// The registry's state.
     pub state: State,
     /// The index of the last log entry that was applied to the state.
     pub applied: LogIndex,
@@ -107,8 +101,6 @@ struct Inner {
 }
 
 impl Hub {
-    /// Returns a hub with an empty registry and an empty history.
-    #[must_use]
     pub fn new(limits: HubLimits) -> Arc<Self> {
         Arc::new(Self {
             limits,
@@ -164,7 +156,6 @@ impl Hub {
     }
 
     /// Returns the current view. The caller may keep it indefinitely.
-    #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
     }
@@ -176,10 +167,7 @@ impl Hub {
         drop(result.expect("the hub owns the sender"));
     }
 
-    /// Opens a watch.
-    ///
-    /// # Errors
-    /// Fails if the node has reached its limit of watches, or hasn't reached the start revision.
+    /// Opens a watch. Fails if the node has reached its limit of watches, or hasn't reached the start revision.
     pub fn watch(self: &Arc<Self>, selector: Selector, start: Start) -> Result<Watch, WatchError> {
         let inner = self.lock_for_new_watch()?;
         let current = self.revision();
@@ -278,14 +266,10 @@ impl Hub {
         }
     }
 
-    /// Returns the number of open watches.
-    #[must_use]
     pub fn watches(&self) -> usize {
         self.watch_count.load(Ordering::Relaxed)
     }
 
-    /// Returns the hub's metrics.
-    #[must_use]
     pub fn stats(&self) -> HubStats {
         let inner = self.inner.lock();
         HubStats {
@@ -369,7 +353,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Waits for the next delivery, which `service/watch/running_watch.rs` encodes and sends. Call this only after
+    /// Waits for the next delivery, which `service/watch.rs` encodes and sends. Call this only after
     /// sending the previous delivery to the client. Cancel-safe.
     pub async fn next(&mut self) -> Delivery {
         let notify = Arc::clone(&self.notify);
@@ -441,7 +425,6 @@ impl Watch {
 
     /// Returns the revision through which the watcher has received all matching changes, or 0 before its first
     /// snapshot. The position also advances with unrelated writes, and never decreases.
-    #[must_use]
     pub fn position(&self) -> Revision {
         if self.initial_snapshot.is_some() {
             return self.position;
@@ -453,7 +436,6 @@ impl Watch {
     }
 
     /// Returns true if the watcher has received all matching changes that were published before this call.
-    #[must_use]
     pub fn is_up_to_date(&self) -> bool {
         let current = self.hub.revision();
         // Fast path: the cached position can be checked without taking the hub's lock.
@@ -461,13 +443,10 @@ impl Watch {
     }
 
     /// Returns true if no unread changes remained after the last delivery. Always false after a snapshot or a catch-up.
-    #[must_use]
     pub fn is_drained(&self) -> bool {
         self.is_drained
     }
 
-    /// Returns the selector of the watch.
-    #[must_use]
     pub fn selector(&self) -> &Arc<Selector> {
         &self.selector
     }

@@ -9,13 +9,11 @@ use crate::model::{InstanceKey, Ttl};
 /// An error in data from the disk or from another node.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes aren't a valid Protobuf message.
     #[error("not a protobuf message: {0}")]
     Protobuf(#[from] prost::DecodeError),
     /// The message contains fields that this release doesn't know.
     #[error("written by a Roster version newer than {}", env!("CARGO_PKG_VERSION"))]
     NewerVersion,
-    /// The message has invalid fields.
     #[error("invalid message: {0}")]
     Fields(#[from] FieldErrors),
     /// The data is truncated or can't be read.
@@ -23,13 +21,7 @@ pub enum DecodeError {
     Io(#[from] std::io::Error),
     /// The length prefix of an item exceeds the limit.
     #[error("invalid item length {claimed}: at most {limit} bytes are allowed")]
-    TooLong {
-        /// The length prefix.
-        claimed: u64,
-        /// The maximum length of an item.
-        limit: usize,
-    },
-    /// The items contradict each other.
+    TooLong { claimed: u64, limit: usize },
     #[error(transparent)]
     InvalidSnapshot(#[from] crate::registry::InvalidSnapshot),
 }

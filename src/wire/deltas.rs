@@ -5,7 +5,6 @@ use super::{DecodeError, decode::invalid_field};
 use crate::model::LeaseId;
 
 /// Encodes ids, which must be ascending and unique.
-#[must_use]
 pub fn ids_to_deltas(ids: &[LeaseId]) -> Vec<u64> {
     assert!(ids.is_sorted_by(|a, b| a < b), "lease ids must be ascending and unique");
     let mut previous = 0;

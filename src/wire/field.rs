@@ -7,7 +7,7 @@
 use std::{fmt, net::IpAddr};
 
 use super::{ApiError, Reason};
-use crate::model::limits::ADDRESS_MAX_BYTES;
+use crate::model::{LeaseId, limits::ADDRESS_MAX_BYTES};
 
 /// The maximum number of violations in an error. Any others are only counted.
 pub const VIOLATIONS_MAX: usize = 32;
@@ -22,29 +22,20 @@ const QUOTE_MAX_CHARS: usize = 64;
 pub enum Path<'a> {
     /// The message itself.
     Root,
-    /// A field of a message.
     Field(&'a Path<'a>, &'a str),
-    /// An element of a list.
     Item(&'a Path<'a>, usize),
-    /// A value of a map.
     Entry(&'a Path<'a>, &'a str),
 }
 
 impl<'a> Path<'a> {
-    /// Returns the path of a field of this message.
-    #[must_use]
     pub fn field(&'a self, name: &'a str) -> Self {
         Self::Field(self, name)
     }
 
-    /// Returns the path of an element of this list.
-    #[must_use]
     pub fn item(&'a self, index: usize) -> Self {
         Self::Item(self, index)
     }
 
-    /// Returns the path of a value in this map.
-    #[must_use]
     pub fn entry(&'a self, key: &'a str) -> Self {
         Self::Entry(self, key)
     }
@@ -63,7 +54,7 @@ impl fmt::Display for Path<'_> {
 }
 
 /// Quotes, escapes and truncates client-supplied text for an error message.
-pub(crate) fn quote(text: &str) -> String {
+pub(super) fn quote(text: &str) -> String {
     let mut truncated: String = text.chars().take(QUOTE_MAX_CHARS).collect();
     if truncated.len() < text.len() {
         truncated.push('…');
@@ -74,7 +65,6 @@ pub(crate) fn quote(text: &str) -> String {
 /// An invalid field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The path of the field, such as `instance.ports[2].number`.
     pub path: String,
     /// The description, such as "must not be empty".
     pub problem: String,
@@ -89,8 +79,6 @@ pub struct FieldErrors {
 }
 
 impl FieldErrors {
-    /// Returns an error with one violation.
-    #[must_use]
     pub fn one(path: &Path<'_>, problem: impl fmt::Display) -> Self {
         let mut errors = Self::default();
         errors.push(path, problem);
@@ -98,7 +86,6 @@ impl FieldErrors {
     }
 
     /// Returns the violations, at most [`VIOLATIONS_MAX`].
-    #[must_use]
     pub fn violations(&self) -> &[Violation] {
         &self.violations
     }
@@ -145,15 +132,15 @@ impl From<FieldErrors> for ApiError {
 
 /// Validates the fields of one message, and collects the violations.
 #[derive(Debug, Default)]
-pub struct Validator {
+pub(super) struct Validator {
     errors: FieldErrors,
-    /// True if the message has already passed validation on some node; see [`Self::run_without_api_limits`].
-    stored: bool,
+    /// See [`Self::run_without_api_limits`].
+    skip_limits: bool,
 }
 
 impl Validator {
     /// Runs `validate`, and returns its value or the violations that it recorded.
-    pub(crate) fn run<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
+    pub(super) fn run<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         let mut validator = Self::default();
         let value = validate(&mut validator);
         value
@@ -163,20 +150,19 @@ impl Validator {
 
     /// Like [`Self::run`], but for a message from the log, a snapshot or another node. Skips the API limits, because a
     /// release with higher limits may have accepted the message.
-    pub(crate) fn run_without_api_limits<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
+    pub(super) fn run_without_api_limits<T>(validate: impl FnOnce(&mut Self) -> Option<T>) -> Result<T, FieldErrors> {
         Self::run(|validator| {
-            validator.stored = true;
+            validator.skip_limits = true;
             validate(validator)
         })
     }
 
-    /// Returns true if the API limits apply.
-    pub(crate) fn enforces_limits(&self) -> bool {
-        !self.stored
+    pub(super) fn enforces_limits(&self) -> bool {
+        !self.skip_limits
     }
 
     /// If the API limits apply, calls `problem` and records any violation that it returns.
-    pub(crate) fn enforce_limit<P: fmt::Display>(
+    pub(super) fn enforce_limit<P: fmt::Display>(
         &mut self,
         path: &Path<'_>,
         problem: impl FnOnce() -> Option<P>,
@@ -188,40 +174,47 @@ impl Validator {
     }
 
     /// Records a violation.
-    pub(crate) fn reject<T>(&mut self, path: &Path<'_>, problem: impl fmt::Display) -> Option<T> {
+    pub(super) fn reject<T>(&mut self, path: &Path<'_>, problem: impl fmt::Display) -> Option<T> {
         self.errors.push(path, problem);
         None
     }
 
     /// Returns the value, or records the error as a violation.
-    pub(crate) fn accept<T, E: fmt::Display>(&mut self, path: &Path<'_>, value: Result<T, E>) -> Option<T> {
+    pub(super) fn accept<T, E: fmt::Display>(&mut self, path: &Path<'_>, value: Result<T, E>) -> Option<T> {
         match value {
             Ok(value) => Some(value),
             Err(problem) => self.reject(path, problem),
         }
     }
 
-    /// Validates that a message is set.
-    pub(crate) fn required<T>(&mut self, path: &Path<'_>, value: Option<T>) -> Option<T> {
+    pub(super) fn required<T>(&mut self, path: &Path<'_>, value: Option<T>) -> Option<T> {
         self.accept(path, value.ok_or("must be set"))
     }
 
     /// Validates that a number isn't negative.
-    pub(crate) fn number(&mut self, path: &Path<'_>, value: i64) -> Option<u64> {
+    pub(super) fn number(&mut self, path: &Path<'_>, value: i64) -> Option<u64> {
         self.accept(
             path,
             u64::try_from(value).map_err(|_| format!("must not be negative, got {value}")),
         )
     }
 
+    /// Validates a required lease id.
+    pub(super) fn lease_id(&mut self, path: &Path<'_>, id: i64) -> Option<LeaseId> {
+        match u64::try_from(id) {
+            Ok(id) if id > 0 => Some(LeaseId(id)),
+            _ => self.reject(path, format_args!("must be positive, got {id}")),
+        }
+    }
+
     /// Decodes an enum, rejecting values that this release doesn't know.
-    pub(crate) fn enumeration<E: TryFrom<i32>>(&mut self, path: &Path<'_>, value: i32) -> Option<E> {
+    pub(super) fn enumeration<E: TryFrom<i32>>(&mut self, path: &Path<'_>, value: i32) -> Option<E> {
         let known = E::try_from(value).map_err(|_| format!("has unknown value {value}"));
         self.accept(path, known)
     }
 
     /// Validates the length and every element of a list. Returns `None` if any element is invalid.
-    pub(crate) fn list<T, U>(
+    pub(super) fn list<T, U>(
         &mut self,
         path: &Path<'_>,
         items: Vec<T>,
@@ -238,25 +231,23 @@ impl Validator {
     }
 
     /// Validates a `bool` in a `oneof`, which must be true if set.
-    pub(crate) fn must_be_true(&mut self, path: &Path<'_>, value: bool) -> Option<()> {
+    pub(super) fn must_be_true(&mut self, path: &Path<'_>, value: bool) -> Option<()> {
         self.accept(path, value.then_some(()).ok_or("must be true if it is set"))
     }
 
-    /// Validates the length of a list.
-    pub(crate) fn max_len(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {
+    pub(super) fn max_len(&mut self, path: &Path<'_>, count: usize, limit: usize) -> Option<()> {
         self.enforce_limit(path, || {
             (count > limit).then(|| format!("has {count} elements; at most {limit} are allowed"))
         })
     }
 
     /// Validates free text. It must not contain control characters, but may be empty.
-    pub(crate) fn text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
-        self.enforce_limit(path, || text_error(&text, max_bytes))?;
+    pub(super) fn text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
+        self.enforce_limit(path, || text_problem(&text, max_bytes))?;
         Some(text)
     }
 
-    /// Validates free text that must not be empty.
-    pub(crate) fn non_empty_text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
+    pub(super) fn non_empty_text(&mut self, path: &Path<'_>, text: String, max_bytes: usize) -> Option<String> {
         if text.is_empty() {
             self.reject(path, "must not be empty")
         } else {
@@ -265,13 +256,13 @@ impl Validator {
     }
 
     /// Validates an IPv4 address, IPv6 address or host name.
-    pub(crate) fn address(&mut self, path: &Path<'_>, text: String) -> Option<String> {
+    pub(super) fn address(&mut self, path: &Path<'_>, text: String) -> Option<String> {
         self.enforce_limit(path, || address_problem(&text))?;
         Some(text)
     }
 }
 
-pub(super) fn text_error(text: &str, max_bytes: usize) -> Option<String> {
+pub(super) fn text_problem(text: &str, max_bytes: usize) -> Option<String> {
     if text.len() > max_bytes {
         return Some(format!("is {} bytes long; at most {max_bytes} are allowed", text.len()));
     }

@@ -1,16 +1,21 @@
 //! Instance records: `roster.v1.Instance`.
+//!
+//! A record and the PUT change that caches it are the only messages that are encoded by hand. The generated types would
+//! first need a copy of each string. A property test compares the two encodings.
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
-use bytes::Bytes;
-use prost::{Message as _, encoding::decode_varint};
+use bytes::{BufMut as _, Bytes};
+use prost::{
+    Message as _,
+    encoding::{WireType, decode_varint, encode_key, encode_varint},
+};
 
 use super::{
     DecodeError,
-    field::{Path, Validator, text_error},
+    field::{Path, Validator, text_problem},
     time::{duration_to_proto, timestamp_from_proto, timestamp_to_proto},
     v1,
-    writer::Writer,
 };
 use crate::model::{
     Incarnation, Instance, InstanceId, InstanceKey, InstanceSpec, KeyParts, LeaseId, Namespace, Port, Revision,
@@ -26,8 +31,6 @@ const OVERHEAD_MAX_BYTES: usize = 96;
 /// The offset of the record's length in an encoded change. The change's kind and the record's tag precede it.
 const RECORD_LENGTH_OFFSET: usize = 3;
 
-/// Converts a key to protobuf.
-#[must_use]
 pub fn key_to_proto(key: &InstanceKey) -> v1::InstanceKey {
     let KeyParts { namespace, service, id } = &**key;
     v1::InstanceKey {
@@ -37,9 +40,7 @@ pub fn key_to_proto(key: &InstanceKey) -> v1::InstanceKey {
     }
 }
 
-/// Converts a status to its protobuf enum.
-#[must_use]
-pub fn status_to_proto(status: Status) -> v1::instance::Status {
+fn status_to_proto(status: Status) -> v1::instance::Status {
     match status {
         Status::Starting => v1::instance::Status::Starting,
         Status::Up => v1::instance::Status::Up,
@@ -48,21 +49,16 @@ pub fn status_to_proto(status: Status) -> v1::instance::Status {
     }
 }
 
-/// Converts a complete record to protobuf.
-#[must_use]
 pub fn instance_to_proto(instance: &Instance) -> v1::Instance {
     v1::Instance::decode(encoded_uncached(instance)).expect("an encoded record can be decoded")
 }
 
 /// Returns an encoded `roster.v1.Change` of kind PUT. The bytes are cached in the record for later watchers and
 /// readers.
-#[must_use]
 pub fn encoded_put(instance: &Instance) -> Bytes {
     cached_put(instance).clone()
 }
 
-/// Returns an encoded change that removes a record.
-#[must_use]
 pub fn encoded_removal(key: &InstanceKey, reason: v1::change::Reason, revision: Revision) -> Bytes {
     let change = v1::Change {
         kind: v1::change::Kind::Remove.into(),
@@ -75,7 +71,6 @@ pub fn encoded_removal(key: &InstanceKey, reason: v1::change::Reason, revision: 
 }
 
 /// Returns an encoded record. The bytes are a slice of the cached change that [`encoded_put`] returns.
-#[must_use]
 pub fn encoded(instance: &Instance) -> Bytes {
     let put = cached_put(instance);
     let mut rest = &put[RECORD_LENGTH_OFFSET..];
@@ -85,11 +80,14 @@ pub fn encoded(instance: &Instance) -> Bytes {
 
 /// Encodes a record without caching the bytes. Responses to writes use this, so that a record takes no extra memory
 /// until it is listed or watched.
-#[must_use]
 pub fn encoded_uncached(instance: &Instance) -> Bytes {
+    encode_record(instance).into()
+}
+
+pub(super) fn encode_record(instance: &Instance) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);
     Writer(&mut bytes).instance(instance);
-    bytes.into()
+    bytes
 }
 
 fn cached_put(instance: &Instance) -> &Bytes {
@@ -99,7 +97,6 @@ fn cached_put(instance: &Instance) -> &Bytes {
 }
 
 /// Encodes a PUT change at `revision`, bypassing the cache.
-#[must_use]
 pub fn encoded_put_at(instance: &Instance, revision: Revision) -> Bytes {
     let mut bytes = Vec::with_capacity(instance.spec.encoded_bytes() + OVERHEAD_MAX_BYTES);
     let mut change = Writer(&mut bytes);
@@ -119,7 +116,7 @@ pub fn instance_from_proto(instance: v1::Instance) -> Result<Instance, DecodeErr
 
 impl Validator {
     /// Decodes a required key.
-    pub(crate) fn key(&mut self, path: &Path<'_>, key: Option<v1::InstanceKey>) -> Option<InstanceKey> {
+    pub(super) fn key(&mut self, path: &Path<'_>, key: Option<v1::InstanceKey>) -> Option<InstanceKey> {
         let v1::InstanceKey { namespace, service, id } = self.required(path, key)?;
         let namespace = self.namespace(&path.field("namespace"), &namespace);
         let service = self.accept(&path.field("service"), ServiceName::parse(&service));
@@ -128,7 +125,7 @@ impl Validator {
     }
 
     /// Decodes a namespace. An empty one means the default.
-    pub(crate) fn namespace(&mut self, path: &Path<'_>, text: &str) -> Option<Namespace> {
+    pub(super) fn namespace(&mut self, path: &Path<'_>, text: &str) -> Option<Namespace> {
         let default = Namespace::default();
         if text.is_empty() || text == default.as_str() {
             Some(default)
@@ -139,7 +136,7 @@ impl Validator {
 
     /// Decodes the fields `namespace` and `all_namespaces` of the message at `path`. Returns `Some(None)` for all
     /// namespaces.
-    pub(crate) fn namespaces(&mut self, path: &Path<'_>, namespace: &str, all: bool) -> Option<Option<Namespace>> {
+    pub(super) fn namespaces(&mut self, path: &Path<'_>, namespace: &str, all: bool) -> Option<Option<Namespace>> {
         match (all, namespace) {
             (false, _) => self.namespace(&path.field("namespace"), namespace).map(Some),
             (true, "") => Some(None),
@@ -151,7 +148,7 @@ impl Validator {
     }
 
     /// Decodes a status, which must be known. Returns `None` if the field is invalid, and `Some(None)` if it is unset.
-    pub(crate) fn status(&mut self, path: &Path<'_>, status: i32) -> Option<Option<Status>> {
+    pub(super) fn status(&mut self, path: &Path<'_>, status: i32) -> Option<Option<Status>> {
         Some(match self.enumeration(path, status)? {
             v1::instance::Status::Unspecified => None,
             v1::instance::Status::Starting => Some(Status::Starting),
@@ -161,7 +158,7 @@ impl Validator {
         })
     }
 
-    pub(crate) fn weight(&mut self, path: &Path<'_>, weight: u32) -> Option<u32> {
+    pub(super) fn weight(&mut self, path: &Path<'_>, weight: u32) -> Option<u32> {
         if weight <= WEIGHT_MAX {
             Some(weight)
         } else {
@@ -169,33 +166,32 @@ impl Validator {
         }
     }
 
-    /// Validates tags, and collects them into a set.
-    pub(crate) fn tags<T: FromIterator<String>>(&mut self, path: &Path<'_>, tags: Vec<String>) -> Option<T> {
+    pub(super) fn tags<T: FromIterator<String>>(&mut self, path: &Path<'_>, tags: Vec<String>) -> Option<T> {
         self.max_len(path, tags.len(), TAGS_MAX)?;
         let validate = |(index, tag)| self.non_empty_text(&path.item(index), tag, TAG_MAX_BYTES);
         Some(tags.into_iter().enumerate().filter_map(validate).collect())
     }
 
-    pub(crate) fn metadata(
+    pub(super) fn metadata(
         &mut self,
         path: &Path<'_>,
         metadata: BTreeMap<String, String>,
     ) -> Option<BTreeMap<String, String>> {
         self.max_len(path, metadata.len(), METADATA_MAX)?;
         for (key, value) in &metadata {
-            self.enforce_limit(&path.entry(key), || text_error(value, METADATA_VALUE_MAX_BYTES));
+            self.enforce_limit(&path.entry(key), || text_problem(value, METADATA_VALUE_MAX_BYTES));
             self.validate_metadata_key(path, key);
         }
         Some(metadata)
     }
 
     /// Validates a metadata key. `path` is the path of the map or list that contains it.
-    pub(crate) fn validate_metadata_key(&mut self, path: &Path<'_>, key: &str) {
+    pub(super) fn validate_metadata_key(&mut self, path: &Path<'_>, key: &str) {
         self.enforce_limit(&path.entry(key), || metadata_key_problem(key));
     }
 
     /// Decodes the client-settable fields of a record.
-    pub(crate) fn spec(&mut self, path: &Path<'_>, proto: v1::Instance) -> Option<InstanceSpec> {
+    pub(super) fn spec(&mut self, path: &Path<'_>, proto: v1::Instance) -> Option<InstanceSpec> {
         let v1::Instance {
             key,
             address,
@@ -276,8 +272,7 @@ impl Validator {
         })
     }
 
-    /// Decodes a complete record from a snapshot or a peer.
-    pub(crate) fn instance(&mut self, path: &Path<'_>, mut proto: v1::Instance) -> Option<Instance> {
+    fn instance(&mut self, path: &Path<'_>, mut proto: v1::Instance) -> Option<Instance> {
         let lease_id = self.number(&path.field("lease_id"), proto.lease_id);
         let ttl = match proto.ttl.take() {
             None => Some(None),
@@ -324,7 +319,58 @@ fn metadata_key_problem(key: &str) -> Option<String> {
     }
 }
 
+/// Appends fields to a buffer. Callers must write the fields in field number order.
+struct Writer<'a>(&'a mut Vec<u8>);
+
 impl Writer<'_> {
+    /// Writes a number, unless it is 0.
+    fn number(&mut self, tag: u32, value: u64) {
+        if value != 0 {
+            self.optional_number(tag, value);
+        }
+    }
+
+    /// Writes a number, even if it is 0. Optional fields need this.
+    fn optional_number(&mut self, tag: u32, value: u64) {
+        encode_key(tag, WireType::Varint, self.0);
+        encode_varint(value, self.0);
+    }
+
+    /// Writes a string, unless it is empty.
+    fn text(&mut self, tag: u32, text: &str) {
+        if !text.is_empty() {
+            self.bytes(tag, text.as_bytes());
+        }
+    }
+
+    /// Writes an encoded message, a string or bytes, even if they are empty.
+    fn bytes(&mut self, tag: u32, bytes: &[u8]) {
+        encode_key(tag, WireType::LengthDelimited, self.0);
+        encode_varint(bytes.len() as u64, self.0);
+        self.0.put_slice(bytes);
+    }
+
+    fn message(&mut self, tag: u32, write: impl FnOnce(&mut Self)) {
+        encode_key(tag, WireType::LengthDelimited, self.0);
+        // Reserve one byte for the length, which is usually enough. A longer prefix is spliced in afterwards.
+        let start = self.0.len();
+        self.0.push(0);
+        write(self);
+        let length = self.0.len() - start - 1;
+        match u8::try_from(length) {
+            Ok(byte @ 0..0x80) => self.0[start] = byte,
+            _ => {
+                let mut prefix = Vec::with_capacity(10);
+                encode_varint(length as u64, &mut prefix);
+                self.0.splice(start..=start, prefix);
+            }
+        }
+    }
+
+    fn enumeration(&mut self, tag: u32, value: i32) {
+        self.number(tag, i64::from(value).cast_unsigned());
+    }
+
     /// Writes the client-settable fields of a `roster.v1.Instance`.
     fn spec(&mut self, spec: &InstanceSpec) {
         let InstanceSpec {
@@ -382,8 +428,7 @@ impl Writer<'_> {
         self.text(4, address);
     }
 
-    /// Writes all fields of a `roster.v1.Instance`.
-    pub(super) fn instance(&mut self, instance: &Instance) {
+    fn instance(&mut self, instance: &Instance) {
         let Instance {
             spec,
             lease,

@@ -1,10 +1,11 @@
-//! Leases and the results of renewals: `roster.v1.Lease` and `roster.v1.RenewResult`.
+//! Leases and the results of renewals, for clients and for the followers that forward renewals.
 
-use super::{time::duration_to_proto, v1};
-use crate::{model::LeaseInfo, registry::RenewalOutcome};
+use super::{DecodeError, decode::decode_ttl, internal, time::duration_to_proto, v1};
+use crate::{
+    model::{LeaseInfo, Revision},
+    registry::RenewalOutcome,
+};
 
-/// Converts a lease to protobuf.
-#[must_use]
 pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
     v1::Lease {
         lease_id: lease.lease_id.as_i64(),
@@ -15,8 +16,7 @@ pub fn lease_to_proto(lease: &LeaseInfo) -> v1::Lease {
     }
 }
 
-/// Converts the result of a renewal to protobuf. `None` means that the renewal wasn't committed in time.
-#[must_use]
+/// Converts the result of a renewal for a client. `None` means that the renewal wasn't committed in time.
 pub fn renewal_to_proto(lease_id: i64, renewal: Option<RenewalOutcome>) -> v1::RenewResult {
     use v1::renew_result::Outcome;
     let (outcome, ttl, instances) = match renewal {
@@ -32,8 +32,38 @@ pub fn renewal_to_proto(lease_id: i64, renewal: Option<RenewalOutcome>) -> v1::R
     }
 }
 
+/// Converts the results of renewals for a follower. `revision` is the revision after the renewals.
+pub fn renewals_to_proto(renewals: &[RenewalOutcome], revision: Revision) -> internal::RenewalReplies {
+    let replies = renewals.iter().map(|renewal| match *renewal {
+        RenewalOutcome::Renewed { ttl, instances } => internal::RenewalReply {
+            ttl_ms: ttl.as_ms(),
+            instances,
+        },
+        RenewalOutcome::NotFound => internal::RenewalReply::default(),
+    });
+    internal::RenewalReplies {
+        replies: replies.collect(),
+        revision: revision.0,
+    }
+}
+
+/// Decodes the results of renewals, and the revision after them.
+pub fn renewals_from_proto(replies: &internal::RenewalReplies) -> Result<(Vec<RenewalOutcome>, Revision), DecodeError> {
+    let renewals = replies
+        .replies
+        .iter()
+        .map(|reply| match reply.ttl_ms {
+            0 => Ok(RenewalOutcome::NotFound),
+            ms => Ok(RenewalOutcome::Renewed {
+                ttl: decode_ttl("ttl_ms", ms)?,
+                instances: reply.instances,
+            }),
+        })
+        .collect::<Result<_, DecodeError>>()?;
+    Ok((renewals, Revision(replies.revision)))
+}
+
 /// Converts a count to a protobuf `int32`. All limits are below `i32::MAX`.
-#[must_use]
 pub fn count_to_proto(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }

@@ -2,9 +2,9 @@
 
 use super::{
     DecodeError,
+    command::{Write, decode_request},
     deltas::{ids_from_deltas, ids_to_deltas},
     internal,
-    request::{Write, decode_request},
 };
 use crate::{
     model::{LeaseId, LeaseTime},
@@ -22,7 +22,6 @@ pub struct Proposal {
 
 impl Proposal {
     /// Creates a proposal; see [`Entry`] for its parts. `renewals` must be ascending and unique.
-    #[must_use]
     pub fn new(stamp: LeaseTime, wall_ms: u64, renewals: Vec<LeaseId>, writes: Vec<Write>) -> Self {
         let (requests, commands) = writes.into_iter().map(|write| (*write.request, write.encoded)).unzip();
         let message = internal::Entry {
@@ -41,7 +40,6 @@ impl Proposal {
     }
 }
 
-/// Decodes an entry from a message.
 pub fn entry_from_proto(entry: internal::Entry) -> Result<Entry, DecodeError> {
     let internal::Entry {
         stamp_ns,

@@ -12,8 +12,6 @@ use crate::model::{ClusterId, Member, NodeId, NodeName, Position, Revision, limi
 /// The maximum length of `host:port`: a host name, a colon and five digits.
 const HOST_PORT_MAX_BYTES: usize = 253 + 1 + 5;
 
-/// Converts a member to its API message.
-#[must_use]
 pub fn member_to_proto(member: &Member) -> v1::Member {
     let role = if member.voter {
         v1::member::Role::Voter
@@ -30,7 +28,6 @@ pub fn member_to_proto(member: &Member) -> v1::Member {
 }
 
 /// Converts a member to its peer protocol message, which omits whether the member is a voter.
-#[must_use]
 pub fn member_to_node_info(member: &Member) -> internal::NodeInfo {
     internal::NodeInfo {
         node_id: member.node_id.0,
@@ -68,8 +65,6 @@ pub fn initial_members_from_proto(infos: Vec<internal::NodeInfo>) -> Result<Vec<
     })
 }
 
-/// Converts a position to protobuf.
-#[must_use]
 pub fn position_to_proto(position: Position) -> v1::Position {
     v1::Position {
         cluster_id: position.cluster_id.to_string(),
@@ -91,7 +86,7 @@ impl Validator {
         })
     }
 
-    pub(crate) fn position(&mut self, path: &Path<'_>, position: &v1::Position) -> Option<Position> {
+    pub(super) fn position(&mut self, path: &Path<'_>, position: &v1::Position) -> Option<Position> {
         let cluster_id = ClusterId::parse(&position.cluster_id).ok_or("must be a cluster id, which has 16 hex digits");
         let cluster_id = self.accept(&path.field("cluster_id"), cluster_id);
         let revision = self.number(&path.field("revision"), position.revision);

@@ -7,21 +7,20 @@
 //! |---|---|
 //! | [`request`] | validation of client requests, including the API limits |
 //! | [`field`] | field validation and field paths |
-//! | [`decode`] | strict decoding of replicated data, and decode errors |
+//! | `decode` | strict decoding of replicated data, and decode errors |
 //! | [`instance`], [`selector`], [`lease`], [`member`], [`time`] | conversions of the model types |
 //! | [`codec`] | the server's gRPC codec |
 //! | [`page_token`] | opaque page tokens |
-//! | [`log`], [`snapshot`], [`reply`], [`deltas`] | log entries, snapshots and messages between nodes |
+//! | [`command`], `rejection` | writes and their outcomes |
+//! | [`log`], [`snapshot`], [`deltas`] | log entries, snapshots and lists of lease ids |
 //! | [`settings`] | replicated settings |
-//! | `dedup_entry` | snapshot items of the deduplication table |
-//! | `writer` | protobuf encoding without an intermediate message |
 //!
 //! [`v1`] (API messages), [`error`] (error details) and [`raw`] (pre-encoded responses) are re-exported from
 //! `roster_api`.
 
 pub mod codec;
-pub mod decode;
-mod dedup_entry;
+pub mod command;
+mod decode;
 pub mod deltas;
 pub mod field;
 pub mod instance;
@@ -29,13 +28,12 @@ pub mod lease;
 pub mod log;
 pub mod member;
 pub mod page_token;
-pub mod reply;
+mod rejection;
 pub mod request;
 pub mod selector;
 pub mod settings;
 pub mod snapshot;
 pub mod time;
-mod writer;
 
 use std::sync::LazyLock;
 
@@ -83,7 +81,6 @@ pub const FORMAT: u32 = 1;
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/roster_v1.bin"));
 
 /// Returns the descriptor of a message of the public API.
-#[must_use]
 pub fn message_descriptor<M: prost::Name>() -> MessageDescriptor {
     static POOL: LazyLock<DescriptorPool> =
         LazyLock::new(|| DescriptorPool::decode(DESCRIPTOR_SET).expect("the build generates a valid descriptor set"));

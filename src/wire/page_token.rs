@@ -35,9 +35,7 @@ pub struct PageToken<C> {
 
 /// The sort key of a list's elements. A page token contains the key of the last element that was returned.
 pub trait Cursor: Sized {
-    /// Formats the cursor for a token.
     fn to_text(&self) -> String;
-    /// Parses the result of [`Self::to_text`].
     fn from_text(text: &str) -> Option<Self>;
 }
 
@@ -84,21 +82,17 @@ impl Cursor for InstanceKey {
     }
 }
 
-/// The error for text that isn't a page token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("is invalid; use the next_page_token from the previous response")]
 pub struct PageTokenError;
 
 /// Returns a hash that identifies a list request, so that its page tokens can't be used with another request.
 /// `encoded` may be any canonical encoding of the request.
-#[must_use]
 pub fn request_hash(kind: &str, encoded: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(kind.as_bytes()), encoded)
 }
 
 impl<C: Cursor> PageToken<C> {
-    /// Encodes the token as text.
-    #[must_use]
     pub fn encode(&self) -> String {
         let mut bytes = vec![VERSION];
         bytes.extend(self.cluster_id.as_u64().to_be_bytes());
@@ -111,7 +105,6 @@ impl<C: Cursor> PageToken<C> {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Decodes a token.
     pub fn decode(text: &str) -> Result<Self, PageTokenError> {
         let bytes = from_hex(text).ok_or(PageTokenError)?;
         let (payload, checksum) = bytes.split_last_chunk::<4>().ok_or(PageTokenError)?;

@@ -20,8 +20,6 @@ use crate::model::{
 
 const METADATA_PREFIX: &str = "metadata.";
 
-/// Converts a selector to protobuf.
-#[must_use]
 pub fn selector_to_proto(selector: &Selector) -> v1::Selector {
     use v1::selector::Scope as Proto;
     let Selector {
@@ -71,7 +69,7 @@ fn match_to_proto(condition: &Match) -> v1::Match {
 
 impl Validator {
     /// Decodes a required selector.
-    pub(crate) fn selector(&mut self, path: &Path<'_>, selector: Option<v1::Selector>) -> Option<Selector> {
+    pub(super) fn selector(&mut self, path: &Path<'_>, selector: Option<v1::Selector>) -> Option<Selector> {
         let v1::Selector {
             namespace,
             all_namespaces,

@@ -15,7 +15,6 @@ use crate::{
 };
 
 /// Converts settings to a message with all fields set.
-#[must_use]
 pub fn settings_to_proto(settings: &Settings) -> v1::Settings {
     let Settings {
         max_instances,
@@ -53,7 +52,6 @@ pub(super) fn format_from_proto(format: internal::SetFormat) -> Format {
 }
 
 impl Validator {
-    /// Decodes a change of settings.
     pub(super) fn settings_change(&mut self, path: &Path<'_>, proto: v1::Settings) -> SettingsChange {
         let v1::Settings {
             max_instances,

@@ -18,13 +18,11 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     DecodeError,
-    decode::{decode_key, decode_ttl, missing_field},
-    decode_known,
-    dedup_entry::{request_item_from_proto, request_item_to_proto},
-    instance::{instance_from_proto, instance_to_proto, key_to_proto},
+    command::{dedup_entry_from_proto, dedup_entry_to_proto},
+    decode::{decode_key, decode_known, decode_ttl, missing_field},
+    instance::{encode_record, instance_from_proto, instance_to_proto, key_to_proto},
     internal,
     settings::{format_from_proto, format_to_proto},
-    writer::Writer,
 };
 use crate::{
     model::{Incarnation, LeaseId, LeaseTime, Revision},
@@ -32,13 +30,22 @@ use crate::{
 };
 
 /// The maximum length of an item. It leaves headroom for later releases to raise the record size limit.
-pub const ITEM_MAX_BYTES: usize = 1 << 20;
+const ITEM_MAX_BYTES: usize = 1 << 20;
 
-const ITEM_INSTANCE_TAG: u32 = 3;
-const INSTANCE_ITEM_INSTANCE_TAG: u32 = 1;
+/// A `SnapshotItem` with a pre-encoded record, like the responses in [`raw`](super::raw). The generated type would need
+/// a copy of each of the record's strings.
+#[derive(prost::Message)]
+struct RawSnapshotItem {
+    #[prost(message, optional, tag = "3")]
+    instance: Option<RawInstanceItem>,
+}
 
-/// Converts an item to protobuf.
-#[must_use]
+#[derive(prost::Message)]
+struct RawInstanceItem {
+    #[prost(bytes = "vec", tag = "1")]
+    instance: Vec<u8>,
+}
+
 pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
     use internal::snapshot_item::Item;
     let item = match item {
@@ -90,12 +97,11 @@ pub fn item_to_proto(item: &SnapshotItem) -> internal::SnapshotItem {
             incarnation: incarnation.0,
             until_ns: until.0,
         }),
-        SnapshotItem::Request(request) => Item::Request(request_item_to_proto(request)),
+        SnapshotItem::Request(request) => Item::Request(dedup_entry_to_proto(request)),
     };
     internal::SnapshotItem { item: Some(item) }
 }
 
-/// Decodes a snapshot item.
 fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeError> {
     use internal::snapshot_item::Item;
     let item = match item.item {
@@ -148,23 +154,25 @@ fn item_from_proto(item: internal::SnapshotItem) -> Result<SnapshotItem, DecodeE
             incarnation: Incarnation(incarnation),
             until: LeaseTime(until_ns),
         },
-        Some(Item::Request(request)) => SnapshotItem::Request(request_item_from_proto(request)?),
+        Some(Item::Request(request)) => SnapshotItem::Request(dedup_entry_from_proto(request)?),
     };
     Ok(item)
 }
 
 /// Appends an item with its length prefix to `out`.
 pub fn write_item(out: &mut Vec<u8>, item: &SnapshotItem) {
-    Writer(out).length_prefixed(|message| match item {
-        SnapshotItem::Instance(instance) => message.message(ITEM_INSTANCE_TAG, |item| {
-            item.message(INSTANCE_ITEM_INSTANCE_TAG, |record| record.instance(instance));
-        }),
-        other => item_to_proto(other).encode_raw(message.0),
-    });
+    let result = match item {
+        SnapshotItem::Instance(record) => {
+            let instance = encode_record(record);
+            let instance = Some(RawInstanceItem { instance });
+            RawSnapshotItem { instance }.encode_length_delimited(out)
+        }
+        other => item_to_proto(other).encode_length_delimited(out),
+    };
+    result.expect("writing to a Vec cannot fail");
 }
 
 /// Returns the SHA-256 hash of a state's snapshot items. Equal states have equal hashes.
-#[must_use]
 pub fn state_hash(state: &State) -> [u8; 32] {
     let (mut hasher, mut bytes) = (Sha256::new(), Vec::new());
     for item in state.items() {

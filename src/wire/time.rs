@@ -7,8 +7,7 @@ pub use roster_api::time::{duration_from_proto, duration_to_proto, timestamp_fro
 use super::field::{Path, Validator};
 use crate::model::{Ttl, TtlError};
 
-/// Decodes a TTL.
-pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> {
+fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> {
     let duration = duration_from_proto(duration).ok_or(TtlError)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {
         return Err(TtlError);
@@ -19,13 +18,13 @@ pub fn ttl_from_proto(duration: prost_types::Duration) -> Result<Ttl, TtlError> 
 }
 
 impl Validator {
-    pub(crate) fn ttl(&mut self, path: &Path<'_>, duration: prost_types::Duration) -> Option<Ttl> {
+    pub(super) fn ttl(&mut self, path: &Path<'_>, duration: prost_types::Duration) -> Option<Ttl> {
         self.accept(path, ttl_from_proto(duration))
     }
 
     /// Decodes an optional duration, which must not be negative. Returns `None` if the field is invalid, and
     /// `Some(None)` if it is unset.
-    pub(crate) fn duration(
+    pub(super) fn duration(
         &mut self,
         path: &Path<'_>,
         duration: Option<prost_types::Duration>,

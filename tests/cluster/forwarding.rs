@@ -19,7 +19,6 @@ use roster::{
     model::{ClusterId, Member, NodeId, NodeName, Term},
     peer::{
         self, BootstrapHandler, Consensus, ForwardHandler, MessageStream, PeerError, PeerHandlers, PeerService, Peers,
-        PeersConfig,
     },
     wire::internal::{
         AppendRequest, AppendResponse, BootstrapRequest, BootstrapResponse, ForwardPageRequest, ForwardPageResponse,
@@ -194,11 +193,7 @@ impl Drop for Port {
 
 /// Returns the connections from node 1 to node 2.
 fn peers(address: &str, cluster_id: ClusterId) -> Arc<Peers> {
-    let peers = Peers::new(PeersConfig {
-        name: NodeName::parse("n1").unwrap(),
-        runtime: Handle::current(),
-        connector: Connector::default(),
-    });
+    let peers = Peers::new(NodeName::parse("n1").unwrap(), Handle::current(), Connector::default());
     peers.set_identity(cluster_id, NodeId(1));
     peers.set_members(&[Member {
         node_id: NodeId(2),

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use call::{Answer, Call, Hold, Overview, Record, RenewOutcome, Renewed, Reply, Request, Row, Selector};
 pub use digest::digest;
-pub use file::{History, HistoryError, write_event};
+pub use file::{History, write_event};
 pub use request_digest::{RequestField, command_digest, request_digest};
 
 /// The name of the history file in a run's directory.

@@ -65,7 +65,7 @@ mod tests {
 
     use super::*;
 
-    const PATCH: &str = "tests/faults/injected-bugs.patch";
+    const PATCH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/injected-bugs.patch");
 
     /// Returns the first argument of every call to the given macro in the lines that the patch adds.
     fn names_in_patch(macro_name: &str) -> BTreeSet<String> {
@@ -81,7 +81,10 @@ mod tests {
 
     #[test]
     fn patch_applies() {
-        let status = Command::new("git").args(["apply", "--check", PATCH]).status().unwrap();
+        let status = Command::new("git")
+            .args(["-C", "../..", "apply", "--check", PATCH])
+            .status()
+            .unwrap();
         assert!(status.success(), "update {PATCH} as docs/reliability.md describes");
     }
 

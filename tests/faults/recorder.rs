@@ -40,7 +40,7 @@ struct Sink {
 impl Recorder {
     /// Creates an in-memory recorder that uses tokio's clock, starting at zero. If tokio time is paused, call this from
     /// inside the paused runtime.
-    #[must_use]
+    #[cfg(test)]
     pub fn new(run: Run) -> Self {
         Self::with_clock(run, clock_since(Instant::now()))
     }

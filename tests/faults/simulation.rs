@@ -1,40 +1,15 @@
-//! Simulates one seed, in its own process: `simulation --seed 7 --nodes 5`.
-//!
-//! This binary overrides `getrandom` and `clock_gettime` process-wide, so that hash maps, random numbers and clocks are
-//! deterministic. That is why it is separate from `faults simulate`, which spawns it once per seed.
+//! The command line of the `simulation` program, which simulates one seed.
 
 #![allow(clippy::print_stdout, reason = "the result is printed as a line of JSON")]
-
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
-mod check;
-#[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
-mod description;
-#[allow(dead_code, reason = "not every binary uses it")]
-mod flow;
-#[path = "../harness/mod.rs"]
-mod harness;
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
-mod history;
-#[allow(dead_code, reason = "not every binary uses it")]
-mod links;
-mod overlapping;
-#[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
-mod recorder;
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
-mod replay;
-mod sim;
-#[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
-mod simulate;
-#[allow(dead_code, reason = "not every binary uses it")]
-mod stragglers;
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
-mod traffic;
 
 use std::{path::PathBuf, process::ExitCode, thread, time::Duration};
 
 use clap::Parser;
-use rand_of_mad_turmoil::{SeedableRng as _, rngs::StdRng};
-use simulate::child::Scratch;
+
+use crate::{
+    sim,
+    simulate::{self, child::Scratch},
+};
 
 /// Simulates one cluster under faults and prints a report
 #[derive(Clone, Debug, Parser)]
@@ -68,7 +43,9 @@ struct Arguments {
 /// The stack size of the simulation thread, matching the main thread's default.
 const STACK_BYTES: usize = 8 << 20;
 
-fn main() -> ExitCode {
+/// Runs the program. `simulate_process` receives the seed, and must simulate randomness and time for the whole process
+/// until the guard that it returns is dropped.
+pub fn main<Guard>(simulate_process: impl FnOnce(u64) -> Guard) -> ExitCode {
     let arguments = Arguments::parse();
     if std::env::var_os("RUST_LOG").is_some() {
         tracing_subscriber::fmt()
@@ -86,9 +63,7 @@ fn main() -> ExitCode {
     let dir = arguments.folder.clone().or(temp_dir).unwrap_or_default();
     // With the `failpoints` feature, this enables the bugs listed in `FAILPOINTS`.
     let _scenario = fail::FailScenario::setup();
-    // From here on, randomness and time are simulated for the whole process.
-    mad_turmoil::rand::set_rng(StdRng::seed_from_u64(arguments.seed));
-    let _simulated_clocks = mad_turmoil::time::SimClocksGuard::init();
+    let _guard = simulate_process(arguments.seed);
     // Hash map keys are initialized once per thread. The main thread already got its keys from the OS, so run the
     // simulation on a new thread, whose keys come from the seed.
     let builder = thread::Builder::new().stack_size(STACK_BYTES);

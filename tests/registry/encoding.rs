@@ -19,9 +19,9 @@ use roster::{
         RenewalOutcome, Settings, SettingsChange, SnapshotItem,
     },
     wire::{
-        ApiError, DecodeError, Reason, WriteOutcome, instance, log, member,
+        ApiError, DecodeError, Reason, WriteOutcome, command, instance, lease, log, member,
         page_token::PageToken,
-        raw, reply,
+        raw,
         request::{self, Write, WriteRequest},
         selector, snapshot, v1,
     },
@@ -445,8 +445,8 @@ proptest! {
 
     #[test]
     fn replies_round_trip(reply in any_reply(), index: u64) {
-        let sent = reply::reply_to_proto(LogIndex(index), &reply);
-        prop_assert_eq!(reply::reply_from_proto(sent).unwrap(), (LogIndex(index), reply));
+        let sent = command::reply_to_proto(LogIndex(index), &reply);
+        prop_assert_eq!(command::reply_from_proto(sent).unwrap(), (LogIndex(index), reply));
     }
 
     #[test]
@@ -455,8 +455,8 @@ proptest! {
             result.map_or(RenewalOutcome::NotFound, |(ttl, instances)| RenewalOutcome::Renewed { ttl, instances })
         };
         let renewals: Vec<_> = results.into_iter().map(renewal).collect();
-        let sent = reply::renewals_to_proto(&renewals, Revision(revision));
-        prop_assert_eq!(reply::renewals_from_proto(&sent).unwrap(), (renewals, Revision(revision)));
+        let sent = lease::renewals_to_proto(&renewals, Revision(revision));
+        prop_assert_eq!(lease::renewals_from_proto(&sent).unwrap(), (renewals, Revision(revision)));
     }
 
     #[test]

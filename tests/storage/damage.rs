@@ -335,7 +335,7 @@ fn newer_or_corrupt_format_is_rejected() {
     assert!(
         matches!(
             error,
-            OpenError::Newer {
+            OpenError::NewerFormat {
                 found: 2,
                 supported: 1,
                 ..

@@ -275,7 +275,7 @@ fn out_of_sequence_records_are_rejected() {
     for wrong in [2..4, 4..5] {
         let result = append(&log, records(wrong, 2));
         assert!(
-            matches!(result, Err(StorageError::Order { expected: 3, .. })),
+            matches!(result, Err(StorageError::OutOfOrder { expected: 3, .. })),
             "{result:?}"
         );
     }
@@ -304,7 +304,7 @@ fn unpurged_log_may_start_at_any_index() {
     assert_eq!((log.bounds(), log.purged_through()), ((None, None), Some(1)));
     assert!(matches!(
         append(&log, records(3..4, 1)),
-        Err(StorageError::Order { .. })
+        Err(StorageError::OutOfOrder { .. })
     ));
     append(&log, records(2..3, 2)).unwrap();
     assert_eq!(read_all(&log), records(2..3, 2));

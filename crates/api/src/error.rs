@@ -27,7 +27,7 @@ use tonic_types::{
 use crate::time::duration_from_proto;
 
 /// The `ErrorInfo.domain` of Roster's errors.
-pub const DOMAIN: &str = "roster";
+const DOMAIN: &str = "roster";
 /// Error messages are truncated to this length, because they are sent in an HTTP/2 trailer.
 const MESSAGE_MAX_BYTES: usize = 1 << 10;
 const OUTCOME_KEY: &str = "outcome";
@@ -59,8 +59,7 @@ macro_rules! reasons {
             }
 
             /// Returns the recommended delay before a retry, if retrying is useful.
-            #[must_use]
-            pub fn retry_after(self) -> Option<Duration> {
+            fn retry_after(self) -> Option<Duration> {
                 let ms: Option<u64> = match self { $(Self::$reason => $retry_ms,)* };
                 ms.map(Duration::from_millis)
             }
@@ -87,7 +86,7 @@ reasons! {
     ShuttingDown = "SHUTTING_DOWN", Unavailable, Some(100), false;
     /// The node is starting or catching up, and can't serve requests yet.
     NotReady = "NOT_READY", Unavailable, Some(500), false;
-    /// The node's state is staler than the request allows.
+    /// The node's state is older than the request allows.
     TooStale = "TOO_STALE", Unavailable, Some(500), false;
     /// A field of the request is invalid.
     InvalidField = "INVALID_FIELD", InvalidArgument, None, true;
@@ -134,9 +133,7 @@ reasons! {
 }
 
 impl Reason {
-    /// Returns the reason with this name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|reason| reason.name() == name)
     }
 }
@@ -160,9 +157,7 @@ impl WriteOutcome {
         }
     }
 
-    /// Returns the outcome with this name.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         [Self::NotApplied, Self::Unknown]
             .into_iter()
             .find(|outcome| outcome.name() == name)

@@ -1,5 +1,7 @@
 //! The gRPC API of Roster: its messages, stubs, errors and limits. The server and the client library share this crate.
 
+#![deny(missing_docs)]
+
 pub mod error;
 pub mod limits;
 pub mod raw;

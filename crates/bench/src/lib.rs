@@ -52,10 +52,7 @@ pub use self::{
 
 /// A benchmark workload.
 #[derive(Subcommand, Debug)]
-#[allow(
-    missing_docs,
-    reason = "a doc comment would replace the help text of the options struct"
-)]
+// A doc comment on a variant would replace the help text of its options struct.
 pub enum Workload {
     Register(RegisterBench),
     RegisterShared(RegisterSharedBench),

@@ -21,7 +21,7 @@ pub struct Options {
     /// The timeout for a call, including all its attempts.
     pub timeout: Duration,
     /// The time limit for retries while nodes report that they have no leader or no quorum. The default is long enough
-    /// to ride out an election, but short enough to report a real outage promptly.
+    /// for an election, but short enough to report a real outage promptly.
     pub unavailable_timeout: Duration,
     /// The time limit for retries while all nodes are unreachable.
     pub unreachable_timeout: Duration,

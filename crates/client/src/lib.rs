@@ -11,6 +11,8 @@
 //! A view never contains part of a snapshot, and a lease is considered renewed only after a node has acknowledged the
 //! renewal. The library uses the API's own messages ([`roster_api::v1`]) as its types.
 
+#![deny(missing_docs)]
+
 mod client;
 mod clock;
 mod endpoints;

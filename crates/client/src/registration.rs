@@ -181,10 +181,7 @@ impl Registration {
     }
 
     /// Deregisters the instance and stops the background task. Sends no request if the instance was definitely never
-    /// registered.
-    ///
-    /// # Errors
-    /// Returns an error if no node deregistered the instance in time. The instance then remains until its lease
+    /// registered. If no node deregisters the instance in time, this fails, and the instance remains until its lease
     /// expires.
     pub async fn close(self) -> Result<v1::DeregisterResponse, Error> {
         self.shutdown.cancel();

@@ -124,10 +124,8 @@ impl Watcher {
         self.view.position()
     }
 
-    /// Waits for the next event. This method is cancel-safe.
-    ///
-    /// # Errors
-    /// Returns an error if no node can serve the watch, for example because its selector or position is invalid.
+    /// Waits for the next event. Fails if no node can serve the watch, for example because its selector or position is
+    /// invalid. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         self.next_event().await.or_else(|error| self.fail_over(error))
     }

@@ -3,15 +3,42 @@
 //! These functions enforce all per-request [limits](crate::model::limits), and no later code checks them again. The
 //! registry validates anything that depends on the state, such as whether a lease exists.
 
-mod leases;
 mod reads;
 mod watches;
-mod writes;
 
-pub use leases::*;
 pub use reads::*;
 pub use watches::*;
-pub use writes::*;
+
+pub use super::command::{Write, WriteRequest};
+use super::{
+    FieldErrors,
+    field::{Path, Validator},
+    v1,
+};
+use crate::model::{LeaseId, limits::RENEWAL_IDS_MAX};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Renew {
+    /// The request's sequence number, which the response echoes.
+    pub seq: i64,
+    /// The ids in request order, possibly with duplicates. An invalid id is `None` and yields NOT_FOUND without
+    /// affecting the other leases.
+    pub lease_ids: Vec<Option<LeaseId>>,
+    /// The ids as the client sent them, which the response echoes.
+    pub requested_ids: Vec<i64>,
+}
+
+pub fn renew(request: v1::RenewRequest) -> Result<Renew, FieldErrors> {
+    Validator::run(|validator| {
+        validator.max_len(&Path::Root.field("lease_ids"), request.lease_ids.len(), RENEWAL_IDS_MAX)?;
+        let lease_id = |id: &i64| u64::try_from(*id).ok().filter(|&id| id > 0).map(LeaseId);
+        Some(Renew {
+            seq: request.seq,
+            lease_ids: request.lease_ids.iter().map(lease_id).collect(),
+            requested_ids: request.lease_ids,
+        })
+    })
+}
 
 #[cfg(test)]
 mod tests;

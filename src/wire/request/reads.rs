@@ -18,7 +18,6 @@ use crate::{
     },
 };
 
-/// The consistency of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
     /// The response reflects every write that was acknowledged before the read arrived.
@@ -31,10 +30,8 @@ pub enum Consistency {
     },
 }
 
-/// The options of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// The consistency of the read.
     pub consistency: Consistency,
     /// The revision that the node must have applied before it responds.
     pub min_revision: Option<Revision>,
@@ -58,7 +55,6 @@ impl ReadOptions {
 /// A request for one page of a list whose elements are sorted by `C`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PageRequest<C> {
-    /// The consistency of the read.
     pub read: ReadOptions,
     /// The maximum number of elements.
     pub size: usize,
@@ -70,7 +66,6 @@ pub struct PageRequest<C> {
 
 type Result<T> = std::result::Result<T, FieldErrors>;
 
-/// Validates a Get request.
 pub fn get(request: v1::GetRequest) -> Result<(InstanceKey, ReadOptions)> {
     Validator::run(|validator| {
         let key = validator.key(&Path::Root.field("key"), request.key);
@@ -78,7 +73,6 @@ pub fn get(request: v1::GetRequest) -> Result<(InstanceKey, ReadOptions)> {
     })
 }
 
-/// Validates a List request.
 pub fn list(request: v1::ListRequest) -> Result<(Selector, PageRequest<InstanceKey>)> {
     Validator::run(|validator| {
         let selector = validator.selector(&Path::Root.field("selector"), request.selector);
@@ -99,7 +93,6 @@ pub fn list_services(request: &v1::ListServicesRequest) -> Result<(Option<Namesp
     })
 }
 
-/// Validates a ListNamespaces request.
 pub fn list_namespaces(request: &v1::ListNamespacesRequest) -> Result<PageRequest<Namespace>> {
     let hash = request_hash("namespaces", &[]);
     Validator::run(|validator| validator.page(request.read, request.page_size, &request.page_token, hash))
@@ -114,7 +107,6 @@ pub fn get_lease(request: &v1::GetLeaseRequest) -> Result<(LeaseId, PageRequest<
     })
 }
 
-/// Validates a ListLeases request.
 pub fn list_leases(request: &v1::ListLeasesRequest) -> Result<PageRequest<LeaseId>> {
     let hash = request_hash("leases", &[]);
     Validator::run(|validator| validator.page(request.read, request.page_size, &request.page_token, hash))
@@ -126,13 +118,12 @@ pub fn get_state_hash(request: &v1::GetStateHashRequest) -> Result<Option<LogInd
     Ok((index > 0).then_some(LogIndex(index)))
 }
 
-/// Validates a GetSettings request.
 pub fn get_settings(request: v1::GetSettingsRequest) -> Result<ReadOptions> {
     Validator::run(|validator| validator.read_options(request.read))
 }
 
 impl Validator {
-    pub(super) fn read_options(&mut self, read: Option<v1::ReadOptions>) -> Option<ReadOptions> {
+    fn read_options(&mut self, read: Option<v1::ReadOptions>) -> Option<ReadOptions> {
         use v1::read_options::Consistency as Proto;
         let read = read.unwrap_or_default();
         let path = Path::Root.field("read");

@@ -13,9 +13,7 @@ use crate::{
 
 /// The default interval of progress messages.
 pub const PROGRESS_DEFAULT: Duration = Duration::from_secs(2);
-/// The minimum interval of progress messages.
 pub const PROGRESS_MIN: Duration = Duration::from_millis(100);
-/// The maximum interval of progress messages.
 pub const PROGRESS_MAX: Duration = Duration::from_secs(3_600);
 /// The default for the maximum age of a watch's view.
 pub const MAX_AGE_DEFAULT: Duration = Duration::from_secs(10);
@@ -23,7 +21,6 @@ pub const MAX_AGE_DEFAULT: Duration = Duration::from_secs(10);
 /// watches on healthy nodes.
 pub const MAX_AGE_MIN: Duration = Duration::from_secs(1);
 
-/// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchStart {
     /// A snapshot of the selected instances, followed by their changes.
@@ -34,12 +31,9 @@ pub enum WatchStart {
     Now,
 }
 
-/// A request for a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watch {
-    /// Selects the instances.
     pub selector: Selector,
-    /// The start of the watch.
     pub start: WatchStart,
     /// The interval of progress messages while nothing changes.
     pub progress_interval: Duration,
@@ -47,7 +41,7 @@ pub struct Watch {
     pub max_age: Option<Duration>,
 }
 
-/// Parses a Watch request. `path` prefixes field paths in errors: [`Path::Root`], or `create.watch` for WatchMany.
+/// Validates a Watch request. `path` prefixes field paths in errors: [`Path::Root`], or `create.watch` for WatchMany.
 pub fn watch(request: v1::WatchRequest, path: &Path<'_>) -> Result<Watch, FieldErrors> {
     Validator::run(|validator| validator.watch(path, request))
 }
@@ -55,21 +49,18 @@ pub fn watch(request: v1::WatchRequest, path: &Path<'_>) -> Result<Watch, FieldE
 /// A request on a WatchMany stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchMany {
-    /// Starts a watch.
     Create {
         /// The id of the watch on the stream. It can be invalid if `watch` is an error.
         watch_id: i64,
         /// The watch or its validation errors. An invalid watch is rejected, but the stream stays open.
         watch: Result<Watch, FieldErrors>,
     },
-    /// Cancels a watch.
     Cancel {
-        /// The id of the watch.
         watch_id: i64,
     },
 }
 
-/// Parses a request on a WatchMany stream. A request that is neither create nor cancel belongs to no watch, so its
+/// Validates a request on a WatchMany stream. A request that is neither create nor cancel belongs to no watch, so its
 /// error closes the whole stream.
 pub fn watch_many(request: v1::WatchManyRequest) -> Result<WatchMany, FieldErrors> {
     use v1::watch_many_request::Request;
@@ -122,7 +113,7 @@ impl Validator {
         }
     }
 
-    /// Parses `max_age`. Returns `None` if it is invalid, and `Some(None)` for no limit.
+    /// Validates `max_age`. Returns `None` if it is invalid, and `Some(None)` for no limit.
     fn watch_max_age(&mut self, path: &Path<'_>, value: Option<prost_types::Duration>) -> Option<Option<Duration>> {
         match self.duration(path, value)?.unwrap_or(MAX_AGE_DEFAULT) {
             Duration::ZERO => Some(None),

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use roster::{
-    node::{NodeError, Renewed},
-    watch::HubLimits,
-};
+use roster::{node::NodeError, watch::HubLimits};
 use tokio::time::Instant;
 
 use super::fixture::{TIMEOUT, deadline_in, grant_lease, run_test};
@@ -42,7 +39,7 @@ fn lone_renewal_does_not_wait_for_batching_window() {
             let sent = Instant::now();
             assert!(sent < deadline, "renewals wait for the batching window");
             let (_, results) = node.renew(vec![lease_id]).await.unwrap();
-            let is_fast = results != [Renewed::Unconfirmed] && sent.elapsed() < Duration::from_millis(20);
+            let is_fast = results.is_some() && sent.elapsed() < Duration::from_millis(20);
             fast_in_a_row = if is_fast { fast_in_a_row + 1 } else { 0 };
         }
     });

@@ -16,7 +16,7 @@ use roster::{
     peer::ForwardHandler,
     raft::DiskSpace,
     registry::Outcome,
-    service::{Api, Forwards},
+    service::Api,
     watch::HubLimits,
     wire::{
         internal::{
@@ -167,7 +167,7 @@ pub(crate) struct Gate(Arc<GateState>);
 
 #[derive(Default)]
 struct GateState {
-    forwards: OnceLock<Forwards>,
+    forwards: OnceLock<Box<dyn ForwardHandler>>,
     shut: AtomicBool,
     renewals: AtomicUsize,
     reads: AtomicUsize,
@@ -178,7 +178,7 @@ struct GateState {
 impl Gate {
     fn open_to(&self, node: Node) {
         assert!(
-            self.0.forwards.set(Forwards::new(node)).is_ok(),
+            self.0.forwards.set(Box::new(node)).is_ok(),
             "the gate already has a node"
         );
     }

@@ -24,7 +24,7 @@ async fn forward_register(leader: &Node, request_id: &str, propose_by_ns: u64) -
             propose_by_ns,
         })),
     };
-    leader.forwarded(NodeId(2), request).await
+    leader.serve_forwarded(NodeId(2), request).await
 }
 
 /// Forwards the registration until it is applied, because a leader that has just started may reject it.

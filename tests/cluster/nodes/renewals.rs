@@ -1,6 +1,6 @@
 //! Tests renewals that reach the leader but never get a response.
 
-use roster::{node::Renewed, registry::RenewalOutcome, watch::HubLimits};
+use roster::{registry::RenewalOutcome, watch::HubLimits};
 
 use super::fixture::{TIMEOUT, grant_lease, run_test};
 use crate::harness::in_process::eventually;
@@ -28,7 +28,7 @@ fn pending_renewal_switches_to_new_leader() {
         let (_revision, results) = renewal.await.unwrap().unwrap();
         // If the follower kept waiting for the old leader, the renewal would time out.
         assert!(
-            matches!(results[..], [Renewed::Known(RenewalOutcome::Renewed { .. })]),
+            matches!(results.as_deref(), Some([RenewalOutcome::Renewed { .. }])),
             "the renewal wasn't sent to the new leader: {results:?}"
         );
     });
@@ -45,7 +45,7 @@ fn unconfirmed_renewal_still_reaches_the_next_leader() {
         .await;
         gate.shut();
         let (_revision, results) = follower.renew(vec![lease_id]).await.unwrap();
-        assert_eq!(results, [Renewed::Unconfirmed]);
+        assert_eq!(results, None, "the renewal is unconfirmed");
         let left = follower.state().lease(lease_id).unwrap().remaining;
         assert!(leader.raft().transfer_leadership(TIMEOUT).await);
         eventually("the lease is renewed", async || {

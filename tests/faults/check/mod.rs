@@ -47,7 +47,7 @@ use crate::{
 pub use command::{Arguments, run};
 pub use coverage::{Coverage, RequiredCoverage};
 pub use options::CheckOptions;
-pub use report::{Report, Violation};
+pub use report::Report;
 
 use order::Order;
 use report::Findings;

@@ -47,7 +47,7 @@ impl Report {
     }
 
     /// Returns the distinct names of the checkers that found violations.
-    #[must_use]
+    #[cfg(test)]
     pub fn rejected_by(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self.violations.iter().map(|violation| violation.checker).collect();
         names.sort_unstable();

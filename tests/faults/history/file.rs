@@ -81,6 +81,7 @@ impl History {
     ///
     /// # Errors
     /// [`HistoryError::Run`] if the `run` event is missing, duplicated or not first.
+    #[cfg(test)]
     pub fn from_events(events: impl IntoIterator<Item = Event>) -> Result<Self, HistoryError> {
         let mut events = events.into_iter();
         let Some(Event::Run(run)) = events.next() else {

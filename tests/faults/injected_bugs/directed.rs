@@ -323,9 +323,9 @@ fn forwarded_write_is_rejected_after_deadline(dir: &Path) -> TestResult {
         let single_node = SingleNode::start(dir).await?;
         let term = single_node.wait_until_leader().await?;
         let node = single_node.node();
-        let late = node.forwarded(NodeId(2), grant(term, 1)).await.response;
+        let late = node.serve_forwarded(NodeId(2), grant(term, 1)).await.response;
         let leases_after_late = single_node.hub.view().state.lease_count();
-        let in_time = node.forwarded(NodeId(2), grant(term, u64::MAX)).await.response;
+        let in_time = node.serve_forwarded(NodeId(2), grant(term, u64::MAX)).await.response;
         node.shut_down().await;
         drop(node);
         single_node.stop().await?;
@@ -353,7 +353,7 @@ fn forward_for_another_term_is_rejected(dir: &Path) -> TestResult {
         let node = single_node.node();
         let mut accepted = None;
         for other in [Term(term.0 - 1), Term(term.0 + 1), Term(0)] {
-            let response = node.forwarded(NodeId(2), grant(other, u64::MAX)).await.response;
+            let response = node.serve_forwarded(NodeId(2), grant(other, u64::MAX)).await.response;
             let rejected = matches!(&response, Some(Response::Failure(failure)) if failure.kind() == forward_failure::Kind::NotLeader);
             if !rejected {
                 accepted = Some((other, response));
@@ -398,7 +398,7 @@ fn node_confirms_only_the_leader_it_voted_for(dir: &Path) -> TestResult {
                 term: leader_term.0,
                 request: Some(Request::ConfirmLeader(ConfirmLeaderRequest {})),
             };
-            let response = node.forwarded(leader, request).await.response;
+            let response = node.serve_forwarded(leader, request).await.response;
             if matches!(response, Some(Response::ConfirmedThrough(_))) != should_confirm {
                 mismatch = Some((leader, leader_term, response));
                 break;

@@ -5,7 +5,7 @@ use std::{error::Error, ops::Deref, path::Path, sync::Arc, time::Duration};
 use roster::{
     model::{LogIndex, Member, Term},
     node::{FORMAT_DELAY, MachineClock, Node},
-    raft::Committed,
+    raft::CommittedEntry,
     storage::{DataDir, Identity, LogStore, SnapshotStore},
     wire::log::Proposal,
 };
@@ -52,7 +52,7 @@ impl SingleNode {
     /// Starts the node from the contents of a directory.
     pub(super) async fn start(directory: &Path) -> Result<Self, SetupError> {
         let settings = Settings {
-            kept_behind_snapshot: RETAINED_ENTRIES,
+            log_kept_entries: RETAINED_ENTRIES,
             ..Settings::default()
         };
         Self::start_with(directory, settings).await
@@ -90,11 +90,11 @@ impl SingleNode {
     }
 
     /// Registers a permanent instance.
-    pub(super) async fn register(&self, term: Term, number: u64) -> Result<Committed, SetupError> {
+    pub(super) async fn register(&self, term: Term, number: u64) -> Result<CommittedEntry, SetupError> {
         self.commit(term, register_entry(number)).await
     }
 
-    async fn commit(&self, term: Term, entry: Proposal) -> Result<Committed, SetupError> {
+    async fn commit(&self, term: Term, entry: Proposal) -> Result<CommittedEntry, SetupError> {
         let proposal = self.raft.propose(term, entry);
         Ok(tokio::time::timeout(TIMEOUT, proposal)
             .await

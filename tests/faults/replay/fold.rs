@@ -14,7 +14,6 @@ use roster::{
     },
     wire::snapshot::state_hash,
 };
-use sha2::{Digest as _, Sha256};
 
 use super::{
     Event, EventKind, ExpectedRecord, LeaseEnd, LogReplay, RecordChange, ReplayOptions, Version, decode,

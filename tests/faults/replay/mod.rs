@@ -33,7 +33,8 @@ use roster::{
 
 use crate::history::{History, Key, NodeHash, Request};
 
-pub use decode::{command_to_request, entry as decode_entry};
+#[cfg(test)]
+pub use decode::entry as decode_entry;
 pub use leases::{Lease, LeaseEnd, Leases};
 pub use matching::{Attempt, Group, Matches, WriteIdentity};
 #[cfg(test)]

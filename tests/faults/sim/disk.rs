@@ -27,7 +27,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use roster::{
-    storage::{Done, LogStorage, Marker, RawEntry, StorageError},
+    storage::{LogStorage, Marker, RawEntry, StorageError, WriteCallback},
     wire::internal::Vote,
 };
 use tokio::{sync::Notify, time::Instant};
@@ -79,7 +79,7 @@ struct QueuedWrite {
     done: Option<NoDebug>,
 }
 
-struct NoDebug(Done);
+struct NoDebug(WriteCallback);
 
 impl std::fmt::Debug for NoDebug {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -363,7 +363,7 @@ impl Disk {
                 inner.stopped = Some(error.clone());
                 // Writes may reach the disk even though the sync failed. Keep them queued, and let the ensuing crash
                 // decide which ones survive.
-                let done: Vec<Done> = inner.queue.iter_mut().filter_map(|w| Some(w.done.take()?.0)).collect();
+                let done: Vec<WriteCallback> = inner.queue.iter_mut().filter_map(|w| Some(w.done.take()?.0)).collect();
                 (done, Err(error))
             } else {
                 inner.syncs += 1;
@@ -396,7 +396,7 @@ pub(super) struct SimulatedLog(Disk);
 
 impl SimulatedLog {
     /// Applies a change to the view and queues it, unless the disk has failed.
-    fn apply_and_queue(&self, change: Change, done: Option<Done>) -> Result<(), StorageError> {
+    fn apply_and_queue(&self, change: Change, done: Option<WriteCallback>) -> Result<(), StorageError> {
         let error = {
             let mut inner = self.0.lock();
             match inner.stopped.clone() {
@@ -420,7 +420,7 @@ impl SimulatedLog {
 }
 
 impl LogStorage for SimulatedLog {
-    fn append(&self, records: Vec<RawEntry>, done: Done) {
+    fn append(&self, records: Vec<RawEntry>, done: WriteCallback) {
         let expected = {
             let inner = self.0.lock();
             let is_pristine = inner.view.records.is_empty() && !inner.view.is_purged;
@@ -432,13 +432,13 @@ impl LogStorage for SimulatedLog {
         };
         if let Some((expected, record)) = (expected..).zip(&records).find(|(due, record)| record.index != *due) {
             let found = record.index;
-            return done(Err(StorageError::Order { expected, found }));
+            return done(Err(StorageError::OutOfOrder { expected, found }));
         }
         // Errors are reported through `done`.
         let _result = self.apply_and_queue(Change::Append(records), Some(done));
     }
 
-    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
+    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<WriteCallback>) {
         let _result = self.apply_and_queue(Change::Mark(marker, bytes), done);
     }
 

@@ -19,7 +19,7 @@ use roster::{
     node::{FORMAT_DELAY, Node},
     peer::{self, PeerHandlers},
     raft::{DiskSpace, Raft, StartError},
-    service::{self, Api},
+    service::Api,
     storage::{DataDir, Identity, SnapshotStore},
     wire::internal::HelloResponse,
 };
@@ -208,7 +208,7 @@ impl Machine {
         let node = raft_node.start_node(Arc::new(self.clock.clone()), FORMAT_DELAY);
         service.set_handlers(PeerHandlers {
             consensus: Arc::new(PeerWrapper::new(self, raft_node.raft.clone(), life)),
-            ..raft_node.peer_handlers(Arc::new(service::Forwards::new(node.clone())))
+            ..raft_node.peer_handlers(Arc::new(node.clone()))
         });
         let RaftNode { raft, peers, .. } = raft_node;
         tokio::spawn(serve_clients(node.clone()));

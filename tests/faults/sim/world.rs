@@ -84,10 +84,10 @@ impl World {
             FirstViolation::default(),
         );
         let initial_members: Vec<Member> = (1..=plan.nodes).map(member).collect();
-        let kept_behind_snapshot = rng.random_range(5..200);
+        let log_kept_entries = rng.random_range(5..200);
         // Keep a short history, so that some watches try to resume from a compacted revision.
         let hub_limits = HubLimits {
-            history_changes: usize::try_from(kept_behind_snapshot).unwrap_or(usize::MAX),
+            history_changes: usize::try_from(log_kept_entries).unwrap_or(usize::MAX),
             ..HubLimits::default()
         };
         let mut machines = Vec::new();
@@ -107,7 +107,7 @@ impl World {
                 recorder: recorder.clone(),
                 settings: Settings {
                     hub_limits,
-                    kept_behind_snapshot,
+                    log_kept_entries,
                     snapshot_after_bytes: rng.random_range(SNAPSHOT_AFTER_BYTES),
                     ..Settings::default()
                 },

@@ -7,8 +7,8 @@ use super::{Campaign, Report, Seed, child::Scratch, run};
 /// Returns the path of the `simulation` binary. It is an example target, so Cargo builds it with the tests.
 fn simulation() -> PathBuf {
     let test_binary = std::env::current_exe().unwrap();
-    let release = test_binary.parent().and_then(Path::parent).unwrap();
-    let path = release.join("examples").join("simulation");
+    let profile_dir = test_binary.parent().and_then(Path::parent).unwrap();
+    let path = profile_dir.join("examples").join("simulation");
     assert!(path.exists(), "{} doesn't exist: build all examples", path.display());
     path
 }

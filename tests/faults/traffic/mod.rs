@@ -41,7 +41,6 @@ mod tests;
 
 use std::{ops::Range, time::Duration};
 
-use roster_api::transport::Connector;
 use roster_client::Clock;
 use session::Session;
 use tokio_util::sync::CancellationToken;

@@ -8,9 +8,9 @@ use roster::{
     model::{ClusterId, LogIndex, Member, NodeId, NodeName, Position, Revision, Ttl},
     registry::{CommandReply, FieldProblem, Outcome, RegisterEffect, Rejection, RenewalOutcome},
     wire::{
-        ApiError, Path, Reason, WriteOutcome, instance,
+        ApiError, Path, Reason, WriteOutcome, command, instance, lease,
         member::{initial_members_from_proto, member_to_node_info, position_to_proto},
-        reply, request, v1,
+        request, v1,
     },
 };
 
@@ -31,9 +31,9 @@ fn with_decoded<M: Message + Default>(bytes: &[u8], check: impl FnOnce(M) -> Ver
 
 fn reply(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message| {
-        let result = reply::reply_from_proto(message);
+        let result = command::reply_from_proto(message);
         if let Ok((index, command_reply)) = &result {
-            let round_tripped = reply::reply_from_proto(reply::reply_to_proto(*index, command_reply))
+            let round_tripped = command::reply_from_proto(command::reply_to_proto(*index, command_reply))
                 .expect("an encoded reply is valid");
             assert_eq!(round_tripped, (*index, command_reply.clone()));
         }
@@ -43,11 +43,11 @@ fn reply(bytes: &[u8]) -> Verdict {
 
 fn renewals(bytes: &[u8]) -> Verdict {
     with_decoded(bytes, |message| {
-        let result = reply::renewals_from_proto(&message);
+        let result = lease::renewals_from_proto(&message);
         if let Ok((renewals, revision)) = &result {
-            let round_tripped = reply::renewals_to_proto(renewals, *revision);
+            let round_tripped = lease::renewals_to_proto(renewals, *revision);
             assert_eq!(
-                reply::renewals_from_proto(&round_tripped).expect("encoded renewals are valid"),
+                lease::renewals_from_proto(&round_tripped).expect("encoded renewals are valid"),
                 (renewals.clone(), *revision)
             );
         }
@@ -128,7 +128,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         ttl: Ttl::DEFAULT,
         instances: 3,
     };
-    let renewals = reply::renewals_to_proto(&[renewed, RenewalOutcome::NotFound], Revision(7)).encode_to_vec();
+    let renewals = lease::renewals_to_proto(&[renewed, RenewalOutcome::NotFound], Revision(7)).encode_to_vec();
     let member = Member {
         node_id: NodeId(1),
         name: NodeName::parse("n2").expect("valid name"),
@@ -203,7 +203,7 @@ fn replies() -> Vec<Vec<u8>> {
                 revision: Revision(9),
                 result,
             };
-            reply::reply_to_proto(LogIndex(12), &command_reply).encode_to_vec()
+            command::reply_to_proto(LogIndex(12), &command_reply).encode_to_vec()
         })
         .collect()
 }

@@ -16,7 +16,7 @@ use roster::{
     model::{LogIndex, Member, NodeId, Scope, Selector, Term},
     node::MachineClock,
     peer::{self, ForwardHandler},
-    raft::{Committed, ProposeError, Raft, StartError},
+    raft::{CommittedEntry, ProposeError, Raft, StartError},
     storage::{DataDir, LogStore, OpenError, SnapshotStore},
     wire::{
         internal::{
@@ -300,7 +300,7 @@ impl Cluster {
     }
 
     /// Proposes an entry to the leader, retrying on errors that guarantee it wasn't appended.
-    pub(crate) async fn commit(&self, entry: Proposal) -> Committed {
+    pub(crate) async fn commit(&self, entry: Proposal) -> CommittedEntry {
         eventually("a commit", async || {
             let (at, term) = self.leader().await;
             match self.node(at).raft.propose(term, entry.clone()).await {

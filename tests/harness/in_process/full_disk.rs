@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use roster::storage::{Done, LogStorage, LogStore, Marker, RawEntry, StorageError};
+use roster::storage::{LogStorage, LogStore, Marker, RawEntry, StorageError, WriteCallback};
 
 type Completion = Box<dyn FnOnce() + Send>;
 
@@ -31,7 +31,7 @@ impl Disk {
         }
     }
 
-    fn defer_while_full(&self, done: Done) -> Done {
+    fn defer_while_full(&self, done: WriteCallback) -> WriteCallback {
         let disk = self.clone();
         Box::new(move |outcome| match &mut *disk.waiting.lock().unwrap() {
             Some(waiting) => waiting.push(Box::new(move || done(outcome))),
@@ -53,11 +53,11 @@ pub(super) struct Log {
 }
 
 impl LogStorage for Log {
-    fn append(&self, entries: Vec<RawEntry>, done: Done) {
+    fn append(&self, entries: Vec<RawEntry>, done: WriteCallback) {
         self.store.append(entries, self.disk.defer_while_full(done));
     }
 
-    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<Done>) {
+    fn set_marker(&self, marker: Marker, bytes: Bytes, done: Option<WriteCallback>) {
         let done = done.map(|done| self.disk.defer_while_full(done));
         self.store.set_marker(marker, bytes, done);
     }

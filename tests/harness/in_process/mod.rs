@@ -18,8 +18,8 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use roster::{
     model::{ClusterId, Member, NodeId, NodeName},
     node::{Clock, Node, NodeParts},
-    peer::{BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers, PeersConfig},
-    raft::{KEPT_BEHIND_SNAPSHOT, Raft, RaftOptions, SNAPSHOT_AFTER_BYTES, StartError, Timings},
+    peer::{BootstrapHandler, ForwardHandler, PeerHandlers, PeerService, Peers},
+    raft::{LOG_KEPT_ENTRIES, Raft, RaftOptions, SNAPSHOT_AFTER_BYTES, StartError, Timings},
     storage::{Identity, LogStorage, SnapshotStore},
     watch::{Hub, HubLimits},
     wire::{
@@ -42,7 +42,7 @@ pub(crate) struct Settings {
     /// The newest format that the node supports.
     pub(crate) format: u32,
     pub(crate) hub_limits: HubLimits,
-    pub(crate) kept_behind_snapshot: u64,
+    pub(crate) log_kept_entries: u64,
     pub(crate) snapshot_after_bytes: u64,
 }
 
@@ -52,7 +52,7 @@ impl Default for Settings {
             timings: Timings::default(),
             format: FORMAT,
             hub_limits: HubLimits::default(),
-            kept_behind_snapshot: KEPT_BEHIND_SNAPSHOT,
+            log_kept_entries: LOG_KEPT_ENTRIES,
             snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
         }
     }
@@ -61,9 +61,9 @@ impl Default for Settings {
 impl Settings {
     /// Returns settings for snapshot tests. `snapshot_after_bytes` is set so that normal writes don't trigger a
     /// snapshot, but one [`RaftNode::snapshot_entry`] does.
-    pub(crate) fn short_log(kept_behind_snapshot: u64) -> Self {
+    pub(crate) fn short_log(log_kept_entries: u64) -> Self {
         Self {
-            kept_behind_snapshot,
+            log_kept_entries,
             snapshot_after_bytes: 384 << 10,
             ..Self::default()
         }
@@ -90,15 +90,11 @@ impl RaftNode {
         runtime: Handle,
     ) -> Result<Self, StartError> {
         let hub = Hub::new(settings.hub_limits);
-        let peers = Peers::new(PeersConfig {
-            name: identity.name.clone(),
-            runtime: runtime.clone(),
-            connector,
-        });
+        let peers = Peers::new(identity.name.clone(), runtime.clone(), connector);
         let options = RaftOptions {
             timings: settings.timings,
             format: settings.format,
-            kept_behind_snapshot: settings.kept_behind_snapshot,
+            log_kept_entries: settings.log_kept_entries,
             snapshot_after_bytes: settings.snapshot_after_bytes,
             ..RaftOptions::new(identity.clone(), runtime)
         };

@@ -128,7 +128,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Returns the path of the `roster` binary. Cargo provides it only to integration tests, so tests in examples use
+/// Returns the path of the `roster` binary. Cargo provides it only to its own package, so other tests use
 /// `ROSTER_BIN` or the binary in their own target directory.
 fn binary() -> PathBuf {
     let from_cargo = option_env!("CARGO_BIN_EXE_roster").map(Into::into);

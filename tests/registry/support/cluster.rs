@@ -142,7 +142,7 @@ impl Cluster {
         self.leader = Some(Leader {
             name: name.to_owned(),
             clock: LeaseClock::begin(base, self.now),
-            ticks: TickSchedule::new(),
+            ticks: TickSchedule::default(),
             last_step_at: self.now,
         });
         let committed = if inherited > 0 {

@@ -11,7 +11,7 @@ use crate::{
 };
 
 fn directory() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/faults/histories")
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("histories")
 }
 
 fn rejected_by(name: &str, kind: &str) -> (Vec<&'static str>, String) {

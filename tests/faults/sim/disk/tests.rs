@@ -15,7 +15,7 @@ fn record(index: u64) -> RawEntry {
 /// Appends one entry and returns a receiver for the result.
 fn append(log: &SimulatedLog, index: u64) -> oneshot::Receiver<Result<(), StorageError>> {
     let (done, outcome) = oneshot::channel();
-    let done: Done = Box::new(move |result| drop(done.send(result)));
+    let done: WriteCallback = Box::new(move |result| drop(done.send(result)));
     log.append(vec![record(index)], done);
     outcome
 }
@@ -124,7 +124,7 @@ async fn replaced_uncommitted_records_are_not_archived() {
         let log = disk.open();
         log.set_marker(Marker::Committed, marker(1, 1), None);
         let (done, outcome) = oneshot::channel();
-        let done: Done = Box::new(move |result| drop(done.send(result)));
+        let done: WriteCallback = Box::new(move |result| drop(done.send(result)));
         log.append((1..=3).map(|index| of_term(1, index)).collect(), done);
         outcome.await.unwrap().unwrap();
         log.purge_through(3, marker(purged_term, 3)).unwrap();

@@ -1,19 +1,28 @@
-//! Encodes the snapshots and changes of one watch and sends them on its stream.
+//! The Watch call, and the task that carries one watch from the hub to the client's stream.
+//!
+//! [`RunningWatch::serve`] reads one batch of changes at a time from [`Watch::next`], encodes it, and sends it when the
+//! stream's buffer has space. If a client stops reading, the node holds only a few messages and at most one snapshot
+//! for it until the stream is closed.
+//!
+//! After sending changes, a watch pauses for a batching window, so that its next message covers more of them (ADR 11).
+//! Without this pause, a node with many watches would have no CPU time left for writes. An idle watch sends its first
+//! change immediately.
 
 use std::{convert::Infallible, pin::pin, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
-use tokio::{sync::mpsc::Permit, time::Instant};
+use tokio::{
+    sync::mpsc::{self, Permit},
+    time::Instant,
+};
+use tonic::{Request, Status};
 use tracing::Instrument as _;
 
 use super::{
-    super::{
-        call::{encode, header, reserve},
-        paging::{fill, fill_instances},
-    },
-    Sender, api_error,
-    batching::{WINDOW_MIN, batching_window, is_busy, until_window_end},
+    call::{ResponseStream, deadline, encode, header, reserve, spawn_stream},
+    paging::{fill, fill_instances},
+    status::read_error,
 };
 use crate::{
     model::{Position, Revision},
@@ -21,7 +30,7 @@ use crate::{
     registry::State,
     watch::{ChangeKind, Changes, Delivery, RemovalReason, ResetReason, Watch, WatchChange},
     wire::{
-        ApiError,
+        ApiError, Path,
         instance::{encoded_put, encoded_put_at, encoded_removal},
         member::position_to_proto,
         raw::{SharedWatchResponse, WatchResponse},
@@ -31,6 +40,8 @@ use crate::{
     },
 };
 
+/// The maximum number of messages that a stream buffers.
+pub(super) const STREAM_BUFFER: usize = 4;
 /// The maximum encoded size of the changes in one message. Larger messages would delay the connection's other watches.
 const CHANGES_MAX_BYTES: usize = 512 << 10;
 /// The maximum number of changes in one message.
@@ -38,7 +49,40 @@ const CHANGES_MAX: usize = 5_000;
 /// The minimum interval between `max_age` checks.
 const MIN_AGE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-type Result<T> = std::result::Result<T, Box<ApiError>>;
+/// Each open watch on the node lengthens the batching window by this much.
+const WINDOW_PER_WATCH: Duration = Duration::from_micros(30);
+const WINDOW_MAX: Duration = Duration::from_millis(20);
+/// Shorter windows are skipped, because they aren't worth the cost of a timer.
+const WINDOW_MIN: Duration = Duration::from_millis(1);
+/// The minimum number of changes per delivery for a watch to be considered busy. Busy watches get a longer window.
+const BUSY_CHANGES: u32 = 4;
+/// The maximum average interval between the changes of a busy watch.
+const BUSY_INTERVAL: Duration = Duration::from_millis(2);
+const BUSY_WINDOW_PER_WATCH: Duration = Duration::from_micros(150);
+const BUSY_WINDOW_MAX: Duration = Duration::from_millis(50);
+
+type Result<T, E = Box<ApiError>> = std::result::Result<T, E>;
+pub(super) type Sender = mpsc::Sender<SharedWatchResponse>;
+
+/// Serves one watch on its own stream. If the watch can't start, the call fails.
+pub(super) async fn serve_watch(
+    node: Node,
+    request: Request<v1::WatchRequest>,
+) -> Result<ResponseStream<SharedWatchResponse>, Status> {
+    let deadline = deadline(request.metadata());
+    let request = request::watch(request.into_inner(), &Path::Root).map_err(read_error)?;
+    let stop = node.stopping();
+    let watch = RunningWatch::open(node, 0, request, deadline).await;
+    let watch = watch.map_err(|error| error.into_status())?;
+    Ok(spawn_stream(STREAM_BUFFER, |tx| async move {
+        let error = tokio::select! {
+            biased;
+            () = stop.cancelled() => api_error(NodeError::ShuttingDown),
+            error = watch.run(&tx) => error,
+        };
+        Err(error.into_status())
+    }))
+}
 
 pub(super) struct RunningWatch {
     node: Node,
@@ -164,7 +208,8 @@ impl RunningWatch {
         Ok(())
     }
 
-    /// Adds the watch id and the header to a response, and sends it.
+    /// Adds the watch id and the header to a response, and sends it. tonic reads it from the channel that
+    /// [`spawn_stream`] created.
     fn send(&mut self, permit: Permit<'_, SharedWatchResponse>, revision: Revision, mut response: SharedWatchResponse) {
         // Read the age of the node's state before checking for unread changes. A concurrent write can then only cause
         // the age to be overestimated, which is safe.
@@ -276,6 +321,34 @@ fn age_check_delay(remaining: Duration) -> Duration {
     remaining.clamp(MIN_AGE_CHECK_INTERVAL, request::PROGRESS_MAX)
 }
 
+/// Returns true if a watch that received `changes` within `elapsed` is busy.
+fn is_busy(changes: usize, elapsed: Duration) -> bool {
+    let changes = u32::try_from(changes).unwrap_or(u32::MAX);
+    changes >= BUSY_CHANGES && elapsed <= BUSY_INTERVAL.saturating_mul(changes)
+}
+
+fn batching_window(watches: usize, busy: bool) -> Duration {
+    let watches = u32::try_from(watches).unwrap_or(u32::MAX);
+    let (per_watch, max) = if busy {
+        (BUSY_WINDOW_PER_WATCH, BUSY_WINDOW_MAX)
+    } else {
+        (WINDOW_PER_WATCH, WINDOW_MAX)
+    };
+    per_watch.saturating_mul(watches).min(max)
+}
+
+/// Returns the time until the next multiple of `window` that is at least a quarter of a window away. Aligned windows
+/// let watchers with the same selector read at the same time and share one encoded response.
+fn until_window_end(uptime: Duration, window: Duration) -> Duration {
+    let earliest = uptime + window / 4;
+    let remainder = Duration::from_nanos_u128(earliest.as_nanos() % window.as_nanos().max(1));
+    earliest - remainder + window - uptime
+}
+
+pub(super) fn api_error(error: NodeError) -> Box<ApiError> {
+    Box::new(error.into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -354,5 +427,39 @@ mod tests {
             assert_eq!(age_check_delay(remaining), delay);
             assert!(Instant::now().checked_add(delay).is_some());
         }
+    }
+
+    #[test]
+    fn batching_window_grows_up_to_maximum() {
+        assert!(batching_window(0, false) < WINDOW_MIN && batching_window(33, false) < WINDOW_MIN);
+        assert_eq!(batching_window(334, false), Duration::from_micros(10_020));
+        assert_eq!(batching_window(50_000, false), WINDOW_MAX);
+        assert_eq!(batching_window(usize::MAX, false), WINDOW_MAX);
+    }
+
+    #[test]
+    fn busy_watches_wait_longer() {
+        assert!(batching_window(0, true) < WINDOW_MIN && batching_window(6, true) < WINDOW_MIN);
+        assert_eq!(batching_window(300, true), Duration::from_micros(45_000));
+        assert_eq!(batching_window(50_000, true), BUSY_WINDOW_MAX);
+    }
+
+    #[test]
+    fn windows_are_aligned() {
+        let ms = Duration::from_millis;
+        let deadlines = [0, 1, 9, 14, 15, 16, 29, 30].map(|uptime| ms(uptime) + until_window_end(ms(uptime), ms(20)));
+        assert_eq!(deadlines, [20, 20, 20, 20, 40, 40, 40, 40].map(ms));
+        for uptime in [0, 1, 7, 1_000_003] {
+            let wait = until_window_end(ms(uptime), WINDOW_MIN);
+            assert!(wait >= WINDOW_MIN / 4 && wait <= WINDOW_MIN * 5 / 4, "{wait:?}");
+        }
+    }
+
+    #[test]
+    fn frequent_changes_make_watch_busy() {
+        let ms = Duration::from_millis;
+        assert!(is_busy(6, ms(10)) && is_busy(4, ms(8)) && is_busy(usize::MAX, ms(10_000)));
+        assert!(!is_busy(1, Duration::ZERO) && !is_busy(3, ms(1)), "too few changes");
+        assert!(!is_busy(10, ms(100)), "the changes are too far apart");
     }
 }

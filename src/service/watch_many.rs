@@ -1,4 +1,4 @@
-//! Many watches on one stream.
+//! The WatchMany call: many watches on one stream.
 //!
 //! One task reads the requests and owns a task for each watch. If the client half-closes the stream, the watches
 //! continue, and the stream closes when the last watch terminates.
@@ -12,16 +12,13 @@ use tokio::{task::JoinSet, time::Instant};
 use tonic::{Status, Streaming};
 
 use super::{
-    super::{
-        call::{MAX_CALL_TIMEOUT, ResponseStream, encode, stale_header},
-        status::{read_error, stream_error},
-    },
-    STREAM_BUFFER, Sender, api_error,
-    running_watch::RunningWatch,
+    call::{ResponseStream, encode, spawn_stream, stale_header},
+    status::{read_error, stream_error, with_quota},
+    watch::{RunningWatch, STREAM_BUFFER, Sender, api_error},
 };
 use crate::{
     model::limits::WATCHES_PER_STREAM_MAX,
-    node::{Node, NodeError},
+    node::{CALL_TIMEOUT, Node, NodeError},
     wire::{
         ApiError, FieldErrors, Path, Reason,
         raw::SharedWatchResponse,
@@ -33,12 +30,11 @@ use crate::{
 /// The maximum time that CANCELED messages wait for buffer space when the node shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves many watches on one stream.
-pub(in super::super) fn serve_watch_many(
+pub(super) fn serve_watch_many(
     node: Node,
     requests: Streaming<v1::WatchManyRequest>,
 ) -> ResponseStream<SharedWatchResponse> {
-    ResponseStream::spawn(STREAM_BUFFER, |tx| async move {
+    spawn_stream(STREAM_BUFFER, |tx| async move {
         let stop = node.stopping();
         let mut stream = WatchManyStream {
             node,
@@ -118,16 +114,15 @@ impl WatchManyStream {
         }
         if self.watches.len() >= WATCHES_PER_STREAM_MAX {
             let message = format!("too many watches on this stream: the limit is {WATCHES_PER_STREAM_MAX}");
-            let mut error = ApiError::new(Reason::TooManyWatches, message);
-            error.quota = Some(("stream".into(), format!("{WATCHES_PER_STREAM_MAX} watches")));
-            return Err(Box::new(error));
+            let error = ApiError::new(Reason::TooManyWatches, message);
+            return Err(with_quota(error, "stream", format!("{WATCHES_PER_STREAM_MAX} watches")).into());
         }
         let (node, tx) = (self.node.clone(), self.tx.clone());
         let (abort_handle, registration) = AbortHandle::new_pair();
         self.watches.insert(watch_id, abort_handle);
         self.tasks.spawn(async move {
             let run = async {
-                match RunningWatch::open(node, watch_id, request, Instant::now() + MAX_CALL_TIMEOUT).await {
+                match RunningWatch::open(node, watch_id, request, Instant::now() + CALL_TIMEOUT).await {
                     Ok(watch) => watch.run(&tx).await,
                     Err(error) => error,
                 }

@@ -1,37 +1,26 @@
 //! Injects faults into clusters, records what clients see, and checks it against Roster's guarantees.
 
+#![allow(unreachable_pub, reason = "the modules are private, and use `pub` for brevity")]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "tests may panic"))]
 
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod check;
 mod compose;
-#[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod description;
-#[allow(dead_code, reason = "not every binary uses it")]
 mod flow;
 #[path = "../harness/mod.rs"]
 mod harness;
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod history;
 mod injected_bugs;
-#[allow(dead_code, reason = "not every binary uses it")]
 mod links;
 mod overlapping;
 mod processes;
-#[allow(dead_code, unreachable_pub, reason = "not every binary uses it")]
 mod recorder;
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod replay;
 mod seeds;
-// Included only for its unit tests. Full simulations run in the `simulation` binary.
-#[cfg(test)]
-#[allow(dead_code, reason = "not every binary uses it")]
 mod sim;
-#[allow(unreachable_pub, reason = "not every binary uses it")]
 mod simulate;
-#[allow(dead_code, reason = "not every binary uses it")]
+pub mod simulation;
 mod stragglers;
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "not every binary uses it")]
 mod traffic;
 
 use std::process::ExitCode;
@@ -53,7 +42,8 @@ enum Command {
     Simulate(seeds::Arguments),
 }
 
-fn main() -> ExitCode {
+/// Runs the `faults` program.
+pub fn main() -> ExitCode {
     match Command::parse() {
         Command::InjectedBugs(arguments) => injected_bugs::run(&arguments),
         Command::Check(arguments) => check::run(&arguments),

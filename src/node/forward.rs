@@ -1,4 +1,4 @@
-//! Sends calls to the current leader.
+//! Both ends of forwarding: sends calls to the current leader, and serves the calls of followers.
 //!
 //! If this node is the leader, a call goes to the local proposer. Otherwise, it is forwarded to the leader over the
 //! forward stream. A call is retried only if it definitely wasn't applied, and only for a limited time.
@@ -6,23 +6,25 @@
 //! A forwarded write may still be on its way to the leader after its connection has broken. Without a request id, it
 //! could undo the caller's next write, so its failure is reported only once the leader can no longer accept it.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::Instrument as _;
 
-use super::{Node, NodeError, error::Failure, proposer::RenewalResults};
+use super::{Node, NodeError, clock::nanos, error::Failure, proposer::RenewalResults};
 use crate::{
     model::{LeaseId, LogIndex, NodeId, Revision, Term},
-    peer::{Forwarded, PeerError},
+    peer::{ForwardReply, PeerError},
     raft::Leadership,
     registry::{CommandReply, Outcome},
     wire::{
-        deltas,
+        command, deltas,
         internal::{
-            ForwardCommand, ForwardRenewals, ReadIndexRequest, forward_request::Request, forward_response::Response,
+            ForwardCommand, ForwardFailure, ForwardRenewals, ForwardRequest, ForwardResponse, ReadIndexRequest,
+            forward_request::Request, forward_response::Response,
         },
-        reply,
+        lease,
         request::Write,
     },
 };
@@ -31,7 +33,7 @@ use crate::{
 /// most callers time to try another node.
 pub(super) const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The maximum duration of a call that needs a quorum, regardless of its deadline.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a retry. A leadership change cuts it short.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A leader is considered to have lost its quorum after this long without a quorum acknowledgement.
@@ -47,9 +49,13 @@ enum Leader {
     Unknown,
 }
 
+// The sending side.
 impl Node {
     /// Proposes a write, and returns the registry's revision and the outcome once the write is applied. On failure,
     /// the [`NodeError`] variant says whether the write may have taken effect.
+    ///
+    /// The leader passes the write to [`ProposerHandle::write`](super::proposer::ProposerHandle::write). A follower
+    /// sends it to the leader first, with [`Node::forward`].
     pub async fn write(&self, write: Write, deadline: Instant) -> Result<(Revision, Outcome), NodeError> {
         if self.0.stop.is_cancelled() {
             return Err(NodeError::ShuttingDown);
@@ -80,7 +86,7 @@ impl Node {
                     return Err(self.to_node_error(failure));
                 }
             }
-            self.wait_for_change(retry_deadline).await;
+            self.wait_before_retry(retry_deadline).await;
         }
     }
 
@@ -106,7 +112,7 @@ impl Node {
                     })
                 };
                 match self.forward_with_deadline(leader, term, propose_by, request).await? {
-                    Response::Command(response) => reply::reply_from_proto(response).map_err(|_| Failure::Unknown),
+                    Response::Command(response) => command::reply_from_proto(response).map_err(|_| Failure::Unknown),
                     _ => Err(Failure::Unknown),
                 }
             }
@@ -121,10 +127,6 @@ impl Node {
             Some(leader) => Leader::Remote(leader, leadership.term),
             None => Leader::Unknown,
         }
-    }
-
-    pub(super) fn leader_id(&self) -> Option<NodeId> {
-        self.0.leadership.borrow().leader
     }
 
     /// Runs a call to the leader, but abandons it when this node learns of another leader or term. A deposed leader may
@@ -143,7 +145,7 @@ impl Node {
     }
 
     /// Waits for a leadership change, for at most [`RETRY_DELAY`] and not beyond `deadline`.
-    async fn wait_for_change(&self, deadline: Instant) {
+    async fn wait_before_retry(&self, deadline: Instant) {
         let mut leadership = self.0.leadership.clone();
         leadership.mark_unchanged();
         let retry_at = deadline.min(Instant::now() + RETRY_DELAY);
@@ -188,7 +190,7 @@ impl Node {
                     })
                 };
                 match self.forward_with_deadline(leader, term, propose_by, request).await? {
-                    Response::Renewals(response) => reply::renewals_from_proto(&response).map_err(|_| Failure::Unknown),
+                    Response::Renewals(response) => lease::renewals_from_proto(&response).map_err(|_| Failure::Unknown),
                     _ => Err(Failure::Unknown),
                 }
             }
@@ -242,10 +244,11 @@ impl Node {
         }
     }
 
-    /// Sends a request to the leader, which handles it in [`Node::forwarded`].
+    /// Sends a request over the [forward stream](crate::peer::Peers::forward). The leader handles it in
+    /// [`Node::serve_forwarded`].
     async fn forward(&self, to: NodeId, term: Term, request: Request, timeout: Duration) -> Result<Response, Failure> {
         let result = self.peers().forward(to, term, request, timeout + FORWARD_GRACE).await;
-        let Forwarded { response, clock } = result.map_err(|error| match error {
+        let ForwardReply { response, clock } = result.map_err(|error| match error {
             PeerError::NotSent(_) => Failure::NotLeader,
             PeerError::Full => Failure::Overloaded,
             PeerError::Broken | PeerError::TimedOut | PeerError::Remote(_) => Failure::Unknown,
@@ -258,13 +261,72 @@ impl Node {
             response => Ok(response),
         }
     }
+}
 
-    /// Returns the client error for a failure that won't be retried.
-    pub(super) fn to_node_error(&self, failure: Failure) -> NodeError {
-        failure.into_error("writes", self.leader().map(|leader| leader.name.clone()))
+// The receiving side.
+impl Node {
+    /// Serves a forwarded request locally. All requests except `ConfirmLeader` fail unless this node is the leader in
+    /// the request's term. A write continues in [`ProposerHandle::write`](super::proposer::ProposerHandle::write).
+    pub async fn serve_forwarded(&self, from: NodeId, request: ForwardRequest) -> ForwardResponse {
+        let ForwardRequest { seq, term, request } = request;
+        let response = match request {
+            Some(request) => {
+                let span = tracing::debug_span!("forwarded", %from, term, seq);
+                self.handle_forwarded(from, Term(term), request).instrument(span).await
+            }
+            None => Err(Failure::NotLeader),
+        };
+        let response = response.unwrap_or_else(|failure| Response::Failure(ForwardFailure { kind: failure.into() }));
+        ForwardResponse {
+            seq,
+            response: Some(response),
+            clock_ns: nanos(self.now()),
+        }
+    }
+
+    async fn handle_forwarded(&self, from: NodeId, term: Term, request: Request) -> Result<Response, Failure> {
+        let is_leader = self.term() == term && self.leader_id() == Some(self.node_id());
+        match request {
+            Request::ConfirmLeader(_) => match self.raft().confirm_leader(term, from) {
+                Some(last) => Ok(Response::ConfirmedThrough(last.0)),
+                None => Err(Failure::NotLeader),
+            },
+            _ if !is_leader => Err(Failure::NotLeader),
+            Request::Command(forwarded) => {
+                let propose_by = self.propose_by(forwarded.propose_by_ns);
+                let write = Write::decode(forwarded.command).map_err(|error| decode_failure(from, &error))?;
+                let (index, command_reply) = self.0.proposer.write(write, Some(term), propose_by).await?;
+                Ok(Response::Command(command::reply_to_proto(index, &command_reply)))
+            }
+            Request::Renewals(forwarded) => {
+                let propose_by = self.propose_by(forwarded.propose_by_ns);
+                let ids = deltas::ids_from_deltas(&forwarded.lease_id_deltas);
+                let ids = ids.map_err(|error| decode_failure(from, &error))?;
+                let (renewals, revision) = self.0.proposer.renew(ids, Some(term), propose_by).await?;
+                Ok(Response::Renewals(lease::renewals_to_proto(&renewals, revision)))
+            }
+            Request::ReadIndex(request) => {
+                let index = async {
+                    match request.confirmed_through {
+                        Some(last) => self.raft().read_index_for(from, term, LogIndex(last)).await,
+                        None => self.raft().read_index().await,
+                    }
+                };
+                let index = timeout(CALL_TIMEOUT, index).await;
+                Ok(Response::ReadIndex(index.map_err(|_| Failure::NoQuorum)??.0))
+            }
+        }
+    }
+
+    /// Returns the deadline of a forwarded request on this node's clock, at most `CALL_TIMEOUT` from now.
+    fn propose_by(&self, nanos: u64) -> Duration {
+        Duration::from_nanos(nanos).min(self.now() + CALL_TIMEOUT)
     }
 }
 
-pub(super) fn nanos(clock: Duration) -> u64 {
-    u64::try_from(clock.as_nanos()).unwrap_or(u64::MAX)
+/// Logs an undecodable forwarded call, which indicates a bug. Returning `Overloaded` tells the other node that nothing
+/// was applied, and stops it from retrying.
+fn decode_failure(from: NodeId, error: &impl Display) -> Failure {
+    tracing::error!(node = %from, %error, "cannot decode forwarded call");
+    Failure::Overloaded
 }
